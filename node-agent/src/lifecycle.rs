@@ -2,6 +2,7 @@
 
 mod bundle;
 mod check;
+mod cpu_baseline;
 mod lease;
 mod multi_container;
 mod network;

@@ -14,6 +14,7 @@
 
 mod archive;
 mod coding;
+mod memfds;
 mod outbox;
 mod progress;
 
@@ -22,6 +23,7 @@ pub(crate) use archive::{
     TreeChecksums,
 };
 pub(crate) use coding::{Pages, decode, encode, ranges, runs};
+pub(crate) use memfds::{announce_memfd, announced_memfd};
 pub(crate) use outbox::{Outbox, OutboxItem, Pacer, payload};
 pub(crate) use progress::{LiveProgress, Transfers};
 

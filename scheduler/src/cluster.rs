@@ -60,6 +60,7 @@ pub struct Cluster {
     address: SocketAddr,
     timing: Timing,
     certificate_lifetime: Duration,
+    cpu_baseline: Option<dray_model::CpuBaseline>,
     vault: Vault,
     /// Counter for request IDs. Seeded with the start time, so that IDs stay unique across restarts.
     serial: Arc<AtomicU64>,
@@ -84,6 +85,7 @@ impl Cluster {
             address: config.advertise,
             timing: config.timing,
             certificate_lifetime: config.certificate_lifetime,
+            cpu_baseline: config.cpu_baseline,
             vault,
             serial: Arc::new(AtomicU64::new(serial)),
             refused: Arc::default(),
@@ -91,6 +93,11 @@ impl Cluster {
             backup_error: Arc::default(),
             metrics: Arc::default(),
         }
+    }
+
+    /// Returns the `cpuBaseline` of workloads that are applied without one.
+    pub fn cpu_baseline(&self) -> Option<dray_model::CpuBaseline> {
+        self.cpu_baseline
     }
 
     /// Returns the vault that encrypts and decrypts secrets.

@@ -1,7 +1,7 @@
 //! The scheduler's configuration file: schema, defaults and validation. The only I/O is reading that file.
 
 use anyhow::{Context as _, anyhow};
-use dray_model::{ClusterCidr, NodeName, installed};
+use dray_model::{ClusterCidr, CpuBaseline, NodeName, installed};
 use dray_proto::authority::CERTIFICATE_LIFETIME;
 use scheduler_core::ClusterVersion;
 use scheduler_core::trust::CERTIFICATE_LIFETIME_MAX_MS;
@@ -35,6 +35,8 @@ pub struct Config {
     pub timing: Timing,
     /// Limits on concurrent migrations.
     pub migrations: MigrationLimits,
+    /// The `cpuBaseline` of workloads that are applied without one.
+    pub cpu_baseline: Option<CpuBaseline>,
     /// The directories in which backup schedules may have local repositories.
     pub backup_dirs: Vec<PathBuf>,
     /// Scheduled backups of the cluster's state.
@@ -186,6 +188,7 @@ struct ConfigFile {
     timing: Timing,
     #[serde(default)]
     migrations: MigrationLimits,
+    cpu_baseline: Option<CpuBaseline>,
     #[serde(default)]
     backup_dirs: Vec<PathBuf>,
     #[serde(default)]
@@ -225,6 +228,7 @@ impl Config {
             certificate_lifetime: file.certificate_lifetime,
             timing: file.timing,
             migrations: file.migrations,
+            cpu_baseline: file.cpu_baseline,
             backup_dirs: file
                 .backup_dirs
                 .into_iter()

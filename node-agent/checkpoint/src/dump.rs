@@ -16,12 +16,14 @@ pub use checkpoint_inspect::spec::{CriuLogLevel, DumpSpec};
 use crate::escaped;
 use checkpoint_criu::{Criu, CriuSession, FastBreakpoints, SharedNamespaces, refusal};
 use checkpoint_fixups::sockets::{self, SocketError};
-use checkpoint_fixups::{terminals, vfork, watches};
-use checkpoint_inspect::spec::GHOST_FILE_BYTES_MAX;
+use checkpoint_fixups::{chroot, terminals, vfork, watches};
 use checkpoint_memory::exclude::{self, ExcludedMemory};
 use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
+use checkpoint_process::threads::BackgroundJob;
 use checkpoint_process::vmas;
+use dray_linux::mount_view::MountView;
 use std::fs::{self, File};
+use std::io;
 use std::mem;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
@@ -38,9 +40,12 @@ use checkpoint_criu::rpc::{CriuOptions, CriuRequest, Kind};
 use checkpoint_criu::session::{
     CriuEnvironment, CriuEvent, CriuNotification, CriuSessionError, HookRefusal, HookResult,
 };
-use checkpoint_fixups::locks::LockScan;
+use checkpoint_fixups::cgroups::{self, CgroupTree};
+use checkpoint_fixups::locks::{HeldLock, held_locks};
 use checkpoint_fixups::loopback::LoopbackBlock;
+use checkpoint_fixups::sqlite::Databases;
 use checkpoint_inspect::manifest::{DumpManifest, SHARED_PIDS_KEY, mount_key};
+use checkpoint_inspect::preflight::inspect_seized;
 use checkpoint_inspect::verify::{EarlyInspection, PendingSnapshot};
 use dray_linux::error::{OsContext, OsError};
 
@@ -51,7 +56,11 @@ const DUMP_LOG_FILE: &str = "dump.log";
 /// build ID in the first page of each open file, which needs a disk read if the page is not cached
 /// (`O_DIRECT`): that added 30 ms of freeze time for a database with 50 files. Validating the size is enough,
 /// because the target node has the same container image and receives all other files with the task.
-const CRIU_CONFIG: (&str, &str) = ("criu.conf", "file-validation filesize\n");
+///
+/// The preflight check limits the size of deleted files. Without `FIEMAP`, CRIU looks for their data with lseek(2), where
+/// those that were pre-copied are hidden from it.
+const CRIU_CONFIG: (&str, &str) =
+    ("criu.conf", "file-validation filesize\nghost-limit 65536G\nno-ghost-fiemap\n");
 
 /// What to do with a container once its dump is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -155,15 +164,19 @@ pub fn dump<'a>(criu: &Criu, spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Result
     environment
         .expose_namespaces(spec.init, &links)
         .path_context("link the container's namespaces in", &links)?;
+    let view = MountView::of(spec.init).context("find the container's mounts")?;
+    if view.is_chrooted() {
+        environment.hide_chroot(spec.init, &view).context("hide the init process's root directory")?;
+    }
     let mut session: CriuSession = criu.start(environment).map_err(failed)?;
     let _breakpoints = FastBreakpoints::enable();
     let criu = session.pid().cast_signed();
-    let watched = watches::paths(spec.init, &spec.freezer);
+    let watched = watches::paths(&view.root(), &spec.freezer);
     let (settings, content) = (spec.logs.join(CRIU_CONFIG.0), CRIU_CONFIG.1);
     fs::write(&settings, content).path_context("write", &settings)?;
     let mut request = request(spec, watched, images.as_raw_fd(), logs.as_raw_fd());
     request.options.get_or_insert_default().external.extend(shared_pids(spec)?);
-    request.options.get_or_insert_default().external.extend(terminals::external(spec.init));
+    request.options.get_or_insert_default().external.extend(terminals::external(&view.root()));
     let result = session.run(&request, &spec.logs.join(DUMP_LOG_FILE), &mut |notification| {
         run.handle_notification(criu, &notification)
     });
@@ -211,12 +224,34 @@ fn request(spec: &DumpSpec, watched: Vec<String>, images: i32, logs: i32) -> Cri
         external: spec.mounts.iter().map(external).collect(),
         freeze_cgroup: Some(spec.freezer.dir().display().to_string()),
         tcp_established: Some(true),
-        ghost_limit: Some(GHOST_FILE_BYTES_MAX),
         irmap_scan_paths: watched,
         config_file: Some(spec.logs.join(CRIU_CONFIG.0).display().to_string()),
         ..CriuOptions::common(images, logs, DUMP_LOG_FILE, spec.log_level.number())
     };
     CriuRequest { options: Some(options), ..CriuRequest::of(Kind::Dump) }
+}
+
+const CREATE_STUB: &str = "create /proc in the init process's root directory";
+const FIND_DATABASES: &str = "find the container's SQLite connections";
+
+/// The state that CRIU doesn't preserve, and that is recorded while it dumps.
+#[derive(Default)]
+struct FixupInputs {
+    locks: Vec<HeldLock>,
+    databases: Databases,
+    cgroups: CgroupTree,
+}
+
+impl FixupInputs {
+    fn record(freezer: &Freezer) -> io::Result<Self> {
+        Ok(Self {
+            locks: held_locks(freezer).map_err(io::Error::other)?,
+            databases: Databases::find(freezer).context(FIND_DATABASES).map_err(io::Error::other)?,
+            cgroups: CgroupTree::record(freezer)
+                .context("read the container's cgroups")
+                .map_err(io::Error::other)?,
+        })
+    }
 }
 
 /// The state of a CRIU dump in progress.
@@ -227,7 +262,7 @@ struct DumpRun<'a> {
     phases: DumpPhases,
     excluded: ExcludedMemory,
     exec_lock: Option<Flock<File>>,
-    locks: Option<LockScan>,
+    fixups: Option<BackgroundJob<FixupInputs>>,
     early_inspection: Option<EarlyInspection>,
     snapshot: Option<PendingSnapshot>,
     loopback: Option<LoopbackBlock>,
@@ -245,7 +280,7 @@ impl<'a> DumpRun<'a> {
             phases: DumpPhases::default(),
             excluded: ExcludedMemory::new(),
             exec_lock: None,
-            locks: None,
+            fixups: None,
             early_inspection: None,
             snapshot: None,
             loopback: None,
@@ -257,7 +292,9 @@ impl<'a> DumpRun<'a> {
     fn handle_notification(&mut self, criu: i32, notification: &CriuNotification) -> HookResult {
         match notification.event {
             CriuEvent::PreDump => self.freeze(),
-            CriuEvent::QueryExtFiles => self.start_snapshot().and_then(|()| self.exclude_memory(criu)),
+            CriuEvent::QueryExtFiles => {
+                self.recheck().and_then(|()| self.start_snapshot()).and_then(|()| self.exclude_memory(criu))
+            }
             CriuEvent::PostDump => self.finish_snapshot().and_then(|()| self.hold()),
             _ => Ok(()),
         }
@@ -270,16 +307,32 @@ impl<'a> DumpRun<'a> {
         vfork::freeze(&self.spec.freezer)?;
         // Call the `frozen` hook before any refusal: it makes the caller responsible for thawing.
         let exec_lock = self.spec.freezer.block_exec();
+        // The hook starts to send the last files, and freezes the volumes.
+        let stub = chroot::ensure_proc_stub(self.spec.init);
         self.excluded = (self.hooks.frozen)()?;
+        stub.context(CREATE_STUB).map_err(|error| refusal(&error))?;
         let is_starting = |_| HookRefusal::because("an exec command is starting in the container; try again");
         self.exec_lock = Some(exec_lock.map_err(is_starting)?);
         escaped::check(&self.spec.freezer)?;
         self.early_inspection = Some(EarlyInspection::start(self.spec.init, self.spec.freezer.clone()));
         self.loopback =
             self.spec.shares.is_none().then(|| LoopbackBlock::new(self.spec.init, "dump")).transpose()?;
-        self.locks = Some(LockScan::start(self.spec.freezer.clone()));
+        let freezer = self.spec.freezer.clone();
+        self.fixups = Some(BackgroundJob::spawn(move || FixupInputs::record(&freezer)));
         self.phases.freeze = self.lap();
         Ok(())
+    }
+
+    /// Repeats the checks that the container could have undone since the freeze, now that CRIU has seized all threads.
+    fn recheck(&self) -> HookResult {
+        let DumpSpec { init, freezer, .. } = self.spec;
+        if let Some(blocker) = inspect_seized(*init, freezer).map_err(|error| refusal(&error))? {
+            return Err(HookRefusal::because(blocker.to_string()));
+        }
+        if cgroups::is_delegated(freezer) {
+            escaped::check(freezer)?;
+        }
+        chroot::ensure_proc_stub(*init).context(CREATE_STUB).map_err(|error| refusal(&error))
     }
 
     /// Starts recording the process state that the restored container will be compared with, once CRIU has
@@ -328,9 +381,12 @@ impl<'a> DumpRun<'a> {
         if self.spec.shares.is_none() {
             mark_own_network_namespace(&self.spec.images).map_err(|error| refusal(&error))?;
         }
-        let locks =
-            self.locks.take().map_or(Ok(Vec::new()), LockScan::finish).map_err(|error| refusal(&error))?;
+        let fixups =
+            self.fixups.take().map(BackgroundJob::join).transpose().map_err(|error| refusal(&error))?;
+        let FixupInputs { locks, databases, cgroups } = fixups.unwrap_or_default();
         let mut manifest = DumpManifest::new(self.spec.stdio, self.spec.mounts.iter().cloned(), locks);
+        manifest.cgroups = cgroups;
+        manifest.databases = databases.finish().context(FIND_DATABASES).map_err(|error| refusal(&error))?;
         manifest.terminals =
             terminals::record(&self.spec.freezer, &self.spec.images).map_err(|error| refusal(&error))?;
         manifest.write(&self.spec.images).map_err(|error| refusal(&error))?;

@@ -18,6 +18,7 @@
 //! namespace. CRIU itself stays in the caller's cgroups, so the container's limits and freezer do not affect
 //! it.
 
+mod deleted;
 mod memfds;
 mod run;
 
@@ -210,6 +211,8 @@ impl PreparedRestore {
         let manifest = DumpManifest::read(&self.spec.images)?;
         manifest.check_mounts(self.spec.mounts.iter().map(|mount| mount.path.as_path()))?;
         let locks = manifest.locks;
+        deleted::hand_over(&self.spec, &self.memfds)?;
+        checkpoint_criu::executables::separate_from_paths(&self.spec.images)?;
         let added_restrictions = match &self.spec.security_context {
             Some(security) => validation::validate_images(&self.spec, security, &locks)?,
             None => BTreeSet::new(),
@@ -226,7 +229,14 @@ impl PreparedRestore {
         let request = request(&self.spec, inherited, images.as_raw_fd(), logs.as_raw_fd());
         let log = self.spec.logs.join(RESTORE_LOG_FILE);
         let terminals = terminals::TerminalRestorer::of(manifest.terminals);
-        let checkpoint = RestoreInputs { locks, seals, terminals, added_restrictions };
+        let checkpoint = RestoreInputs {
+            locks,
+            seals,
+            terminals,
+            added_restrictions,
+            databases: manifest.databases,
+            cgroups: manifest.cgroups,
+        };
         let mut run =
             RestoreRun::new(&self.spec, checkpoint, (self.pid().cast_signed(), self.main_init), hook);
         let result =

@@ -190,7 +190,8 @@ fn restores_container_after_precopy() {
 /// round.
 fn precopy_and_restore(container: &mut Container) -> [u64; 2] {
     container.rounds.next();
-    let tracker = DirtyPageTracker::new(TrackingEngine::detect(), container.freezer()).with_files();
+    let tracker =
+        DirtyPageTracker::new(TrackingEngine::detect(), container.freezer()).with_files(Default::default());
     let mut copy = PreCopy { tracker, store: new_store(), stored: BTreeMap::new() };
     let (_, first) = copy.round(false);
     for _ in 0..3 {

@@ -341,7 +341,7 @@ fn track_and_compare(engine: TrackingEngine, rounds: u32, role: &str) {
     let program = TestProcess::start(role);
     let cgroup = Cgroup::make();
     cgroup.take(&program);
-    let mut tracker = DirtyPageTracker::new(engine, cgroup.0.clone()).with_files();
+    let mut tracker = DirtyPageTracker::new(engine, cgroup.0.clone()).with_files(Default::default());
     let mut target = Target::default();
     let mut last = 0;
     for round in 0..rounds {

@@ -148,7 +148,7 @@ fn unsupported_files_devices_and_mounts_are_blockers() {
     };
     assert_blocked("device", "the device /data/fuse", &fuse);
     assert_blocked("detached", "outside the container", &nothing);
-    assert_blocked("huge", "the deleted file /tmp/big of 269484032 bytes", &nothing);
+    assert_blocked("huge", "the deleted file /data/big of 269484032 bytes", &nothing);
     assert_blocked("ramfs", "the mount at /tmp/ram has unsupported type ramfs", &nothing);
 }
 

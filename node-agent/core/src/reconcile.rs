@@ -381,7 +381,7 @@ fn restart(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
 
 fn stop(task: &TaskAssignment) -> InstanceAction {
     InstanceAction::Stop {
-        signal: task.template.stop_signal.clone(),
+        signal: task.template.effective_stop_signal(),
         grace: task.template.termination_grace_period,
     }
 }

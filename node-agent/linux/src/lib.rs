@@ -2,10 +2,12 @@
 //! `mountinfo`, perf events and pidfds.
 
 pub mod bpf;
+pub mod cgroup;
 pub mod clock;
 pub mod error;
 pub mod file;
 pub mod fork;
+pub mod mount_view;
 pub mod mountinfo;
 pub mod perf;
 pub mod process;

@@ -14,7 +14,7 @@ use oci_spec::runtime::{LinuxSeccomp, Spec};
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Cgroup;
-use crate::spec::STDIN_ANNOTATION;
+use crate::spec::{DELEGATE_ANNOTATION, STDIN_ANNOTATION};
 
 /// A user namespace mapping from the container's UIDs and GIDs `0..size` to a range of host IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -179,6 +179,11 @@ pub struct Bundle {
 }
 
 impl Bundle {
+    /// Whether the container manages a cgroup subtree of its own.
+    pub(crate) fn delegates_cgroup(&self) -> bool {
+        self.spec.annotations().as_ref().is_some_and(|all| all.contains_key(DELEGATE_ANNOTATION))
+    }
+
     /// Merges the secret environment variables ([`Bundle::secret_env`]) into the OCI spec and disables core
     /// dumps for the calling process. The bundle must not be written to disk afterwards.
     pub(crate) fn load_secret_env(&mut self) -> io::Result<()> {

@@ -10,6 +10,7 @@
 //! [`CgroupJoiner`]), and does not wait for a freeze to complete.
 
 mod control;
+mod delegation;
 mod devices;
 mod io_limits;
 mod layout;

@@ -29,7 +29,7 @@ pub(crate) enum MountKind {
     Tmpfs,
     /// `/dev`: a tmpfs with device nodes, created by the container's shim.
     Devices,
-    /// A read-only mount of the container's own cgroup.
+    /// The container's own cgroup, which is read-only unless it is delegated.
     Cgroup,
     /// A bind mount of a host file or directory.
     Bind { source: PathBuf, options: BindOptions },

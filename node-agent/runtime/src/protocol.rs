@@ -69,8 +69,8 @@ pub(crate) enum ShimRequest {
     /// Restore the container with CRIU, using the memory pages in the attached file descriptors. The
     /// container's shim replies immediately and reports progress through [`ShimEvent`]s.
     Restore {
-        /// The source's inode of each pre-copied memfd. Their descriptors are attached last.
-        memfds: Vec<u64>,
+        /// The pre-copied memfds and deleted files. Their descriptors are attached last.
+        memfds: Vec<container_checkpoint::pages::MemfdOrigin>,
     },
     /// Hand this connection to the container's pager (userfaultfd handler), which uses it to request missing
     /// memory pages from the agent (`container_checkpoint::pager::supply`).

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::bundle::Bundle;
-use crate::cgroup::{Cgroup, Controller, Hierarchy};
+use crate::cgroup::{Cgroup, CgroupError, Controller, Hierarchy};
 use crate::devices::{DeviceError, populate_dev};
 use crate::mounts::{BindOptions, KernelFs, MountKind, MountPlan, MountPlanError, plan_mounts};
 use crate::namespaces::IdmapNamespace;
@@ -41,6 +41,8 @@ pub(crate) enum RootfsError {
     Devices(#[from] DeviceError),
     #[error(transparent)]
     Overlay(#[from] OverlayError),
+    #[error(transparent)]
+    Cgroup(#[from] CgroupError),
 }
 
 /// Mount attributes for filesystems that contain no executables or devices.
@@ -154,6 +156,9 @@ fn prepare_mount(
             let action = MountAction::Create { fs: *fs, attributes: plan.attributes, data: plan.data };
             steps.steps.push(MountStep { destination: plan.destination, action });
             return Ok(());
+        }
+        MountKind::Cgroup if bundle.delegates_cgroup() => {
+            bind(bundle.cgroup.v2_dir()?, BindOptions::default(), MountAttr::set(NOSUID_NODEV_NOEXEC))?
         }
         MountKind::Cgroup => return cgroup_mounts(&bundle.cgroup, &plan, owner, steps),
         MountKind::Tmpfs => tmpfs(&plan.destination, &plan.data, plan.attributes, owner)?,

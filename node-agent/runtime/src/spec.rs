@@ -13,6 +13,7 @@ use thiserror::Error;
 use crate::mounts::{NO_SYMLINKS, is_reserved};
 use crate::security::{
     default_capabilities, default_masked_paths, default_readonly_paths, default_seccomp, with_rseq,
+    without_pidfds,
 };
 
 /// Default `RLIMIT_NOFILE`. A node with a lower hard limit applies that instead, including to processes
@@ -21,6 +22,9 @@ const DEFAULT_NOFILE_LIMIT: u64 = 65_536;
 
 /// Spec annotation that keeps the container's stdin open. The OCI spec has no field for this.
 pub(crate) const STDIN_ANNOTATION: &str = "dray.stdin";
+
+/// Spec annotation that gives the container a cgroup subtree of its own.
+pub(crate) const DELEGATE_ANNOTATION: &str = "dray.delegate-cgroup";
 
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -59,6 +63,25 @@ pub struct SpecOverrides {
     /// OOM killer preference when the node runs out of memory, from -1000 (never killed) to 1000 (killed
     /// first).
     pub oom_score_adj: Option<i32>,
+    /// Lets the container create and configure cgroups below its own, which needs cgroup v2.
+    pub delegate_cgroup: bool,
+    /// Makes pidfd_open(2) fail.
+    pub block_pidfds: bool,
+}
+
+impl SpecOverrides {
+    /// Adds what systemd needs as PID 1 if it can't mount anything (<https://systemd.io/CONTAINER_INTERFACE>).
+    pub fn add_systemd(&mut self) {
+        (self.delegate_cgroup, self.block_pidfds) = (true, true);
+        self.env.insert(0, "container=dray".to_owned());
+        for (path, mode) in [("/run", "mode=755"), ("/run/lock", "mode=1777"), ("/tmp", "mode=1777")] {
+            if self.mounts.iter().all(|mount| mount.destination() != Path::new(path)) {
+                let mut mount = scratch_tmpfs(Path::new(path), None);
+                mount.set_options(Some(["nosuid", "nodev", mode].map(str::to_owned).into()));
+                self.mounts.push(mount);
+            }
+        }
+    }
 }
 
 /// Builds an idmapped bind mount of a directory that only this container uses. Its files are stored with
@@ -142,6 +165,9 @@ pub fn build_spec(image: &ImageConfiguration, overrides: &SpecOverrides) -> Resu
     if overrides.stdin {
         spec.annotations_mut().get_or_insert_default().insert(STDIN_ANNOTATION.into(), "open".into());
     }
+    if overrides.delegate_cgroup {
+        spec.annotations_mut().get_or_insert_default().insert(DELEGATE_ANNOTATION.into(), "yes".into());
+    }
     spec.set_mounts(Some(mounts(&overrides.mounts)));
     spec.set_linux(Some(linux(overrides)));
     let mut root = Root::default();
@@ -206,6 +232,7 @@ fn linux(overrides: &SpecOverrides) -> Linux {
     linux.set_masked_paths(Some(default_masked_paths()));
     linux.set_readonly_paths(Some(default_readonly_paths()));
     let seccomp: Option<LinuxSeccomp> = (!overrides.unconfined).then(default_seccomp);
+    let seccomp = if overrides.block_pidfds { seccomp.map(without_pidfds) } else { seccomp };
     linux.set_seccomp(if overrides.allow_rseq { seccomp.map(with_rseq) } else { seccomp });
     linux
 }

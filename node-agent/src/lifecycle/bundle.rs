@@ -61,6 +61,7 @@ pub(super) async fn bundle(
         let oom_score_adj = Some(oom_score_adj(container.resources, machine.about.capacity.memory_bytes));
         let mut own =
             SpecOverrides { mounts, limits, oom_score_adj, ..overrides(&container, &image, &own_id) };
+        super::cpu_baseline::add_switches(&mut own.env, task.template.cpu_baseline.unwrap_or_default());
         let init = container.init.then(|| add_init(&mut own, contents)).transpose()?;
         let files = ImageFiles::new(&layers);
         if contents == VolumeContents::Local {

@@ -102,6 +102,7 @@ struct RootView<'a> {
     files: ImageFiles<'a>,
     /// The container's mount points, whose contents can't be predicted from its image.
     covered: Vec<PathBuf>,
+    has_own_cgroups: bool,
 }
 
 impl<'a> RootView<'a> {
@@ -110,7 +111,8 @@ impl<'a> RootView<'a> {
             .map(|(_, dir)| dir)
             .chain(container.files.iter().map(|file| &file.path));
         let own = own.map(|path| files.resolve(path.as_ref(), &[]));
-        RootView { files, covered: own.chain(RUNTIME_MOUNTS.map(PathBuf::from)).collect() }
+        let covered = own.chain(RUNTIME_MOUNTS.map(PathBuf::from)).collect();
+        RootView { files, covered, has_own_cgroups: container.systemd }
     }
 
     /// Resolves a path through the container image's symlinks. Returns `None` if the path leads into a mount.
@@ -149,9 +151,12 @@ impl<'a> RootView<'a> {
 
     fn executable_problem(&self, path: &Path, process: &ProcessSpec) -> Option<String> {
         let is_no_init = |arg: &String| ["--user", "--version", "--help", "--test"].contains(&arg.as_str());
-        if path.ends_with("lib/systemd/systemd") && !process.args().iter().flatten().any(is_no_init) {
-            return Some("systemd can't run as PID 1, because containers may not mount filesystems or create cgroups: \
-            set `command` to the service's binary, and run each service in its own container".into());
+        let is_systemd =
+            path.ends_with("lib/systemd/systemd") && !process.args().iter().flatten().any(is_no_init);
+        if is_systemd && !self.has_own_cgroups {
+            return Some(
+                "systemd needs a cgroup subtree of its own to run as PID 1: set `systemd: true`".into(),
+            );
         }
         let missing = missing_file_capabilities(&self.files.open(path)?, process).join(", ");
         if !missing.is_empty() {
@@ -280,7 +285,8 @@ mod tests {
             ),
             (json!({"command": ["/etc/passwd"]}), "command: command is not executable"),
             (json!({"command": ["windows"]}), "command: the interpreter \"/bin/sh\\r\""),
-            (json!({"command": ["init"]}), "command: systemd can't run as PID 1"),
+            (json!({"command": ["init"]}), "command: systemd needs a cgroup subtree of its own"),
+            (json!({"command": ["init"], "systemd": true}), ""),
             (
                 json!({"command": ["ping"]}),
                 "command: /usr/bin/ping has file capabilities that the container lacks: add NET_RAW",

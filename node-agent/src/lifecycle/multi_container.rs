@@ -368,7 +368,7 @@ impl ContainerRun {
             let Some(init) = state.init.map_or(Ok(None), ProcessHandle::open)? else { continue };
             let named = task.as_ref().map(|task| InstanceContainer::named(&self.id, task, &member.name));
             if let Some(Ok((_, own))) = named {
-                let signal = choose_signal(machine, own.template.stop_signal.clone(), own.image.as_ref());
+                let signal = choose_signal(machine, own.template.effective_stop_signal(), own.image.as_ref());
                 // Signaling fails if the container has just exited. Otherwise it is killed below.
                 let _ended = container.signal(signal);
             }

@@ -20,6 +20,9 @@ pub(super) fn confine(mut own: SpecOverrides, container: &Container, files: Imag
     own.mounts.extend(shm_size.map(|size| shared_memory(size.0)));
     own.mounts
         .extend(tmpfs.iter().map(|one| scratch_tmpfs(one.mount_path.as_ref(), one.size.map(|size| size.0))));
+    if container.systemd {
+        own.add_systemd();
+    }
     // A migration identifies a mount by the path that the kernel reports. In most images, `/var/run/app`
     // resolves to `/run/app`.
     let wanted: Vec<_> = own.mounts.iter().map(|mount| mount.destination().clone()).collect();

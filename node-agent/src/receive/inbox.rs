@@ -114,7 +114,7 @@ impl Inbox {
             Some(storing) => storing,
             None => {
                 self.target.machine.failpoint("target-receiving-pages").await?;
-                PageWriter::spawn(&self.target, &self.incoming.id, self.incoming.needs.memory_bytes)?
+                PageWriter::spawn(&self.target, &self.incoming.id, &self.incoming.needs)?
             }
         };
         let taken = storing.put(command).await;
@@ -193,6 +193,7 @@ impl Inbox {
             files = self.target.machine.blocking_for(&self.incoming.id, verify).await?;
             clock.lap("checksums");
         }
+        super::unpack::link_deleted_files(&self.target.machine, &self.incoming.id, &memory)?;
         if !self.incoming.volumes.is_empty() {
             let complete = move |machine: &Machine, id: &_| complete_volumes(machine, id, files);
             self.target.machine.blocking_for(&self.incoming.id, complete).await?;

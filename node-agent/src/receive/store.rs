@@ -3,16 +3,19 @@
 
 use super::MigrationTarget;
 use super::budget::{MemoryReservation, max_transfer_bytes};
-use crate::instance::list_containers;
-use crate::transfer::{Pages, STORE_QUEUE_CAPACITY, container_and_pid, decode, ranges};
+use super::unpack::files_dir;
+use crate::instance::{InstanceContainer, list_containers};
+use crate::machine::Machine;
+use crate::transfer::{Pages, STORE_QUEUE_CAPACITY, announced_memfd, container_and_pid, decode, ranges};
 use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::PAGE_BYTES;
 use container_checkpoint::pages::{IncomingMemfd, PageStore};
+use container_checkpoint::preflight::TargetRequirements;
 use dray_model::ids::InstanceId;
 use dray_proto::internal::{MigrateCarried, MigrateDrop, MigrateMemfd, MigrateMissing, MigratePages};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::path::PathBuf;
+use std::path::Path;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
@@ -66,19 +69,23 @@ impl Drop for StoreRegistration {
 }
 
 impl PageWriter {
-    /// Starts the thread that stores the received memory pages of a task with a declared size of
-    /// `needs_bytes`.
-    pub(super) fn spawn(target: &MigrationTarget, id: &InstanceId, needs_bytes: u64) -> Result<PageWriter> {
+    /// Starts the thread that stores the received memory pages of a task with these declared requirements.
+    pub(super) fn spawn(
+        target: &MigrationTarget,
+        id: &InstanceId,
+        needs: &TargetRequirements,
+    ) -> Result<PageWriter> {
+        let needs_bytes = needs.memory_bytes.saturating_add(needs.huge_bytes);
+        let with_deleted_bytes = needs_bytes.saturating_add(needs.disk_bytes);
         let share = target.budget.reserve(needs_bytes)?;
-        let memory_cgroup = |member| target.machine.cgroup(member).memory_dir().map(PathBuf::from);
-        let cgroups: Vec<_> = list_containers(&target.machine, id)?.iter().map(memory_cgroup).collect();
-        let containers = cgroups.len() as u64;
+        let members = list_containers(&target.machine, id)?;
+        let containers = members.len() as u64;
         // The memory usage per container is unknown, so split the reservation only if it is too small for the
         // whole task.
         let divided_bytes = share.bytes / containers / PAGE_BYTES * PAGE_BYTES;
         let store_bytes = if share.bytes >= needs_bytes { share.bytes } else { divided_bytes };
-        let dir = target.machine.config.data_dir.clone();
-        let mut memory = TaskStores { stores: BTreeMap::new(), dir, cgroups, store_bytes };
+        let mut memory =
+            TaskStores { stores: BTreeMap::new(), machine: target.machine.clone(), members, store_bytes };
         // The main container always gets a pager, which reports when the task has all of its memory.
         memory.store(0)?;
         let (commands, mut inbox) = mpsc::channel(STORE_QUEUE_CAPACITY);
@@ -87,7 +94,7 @@ impl PageWriter {
                 inbox.blocking_recv().filter(|command| !matches!(command, StoreCommand::Stop))
             {
                 apply(&mut memory, command)?;
-                check_size_limit(memory.stores.values(), needs_bytes)?;
+                check_size_limit(memory.stores.values(), with_deleted_bytes)?;
             }
             Ok(memory.stores)
         });
@@ -121,9 +128,8 @@ impl PageWriter {
 /// The stores for a migrating task's received memory pages, one per container.
 struct TaskStores {
     stores: BTreeMap<u32, PageStore>,
-    dir: PathBuf,
-    /// The memory cgroup of each container.
-    cgroups: Vec<Option<PathBuf>>,
+    machine: Machine,
+    members: Vec<InstanceContainer>,
     /// Maximum bytes of received pages that each container's page store may keep in RAM. The rest spills to
     /// disk.
     store_bytes: u64,
@@ -135,21 +141,35 @@ impl TaskStores {
     fn store(&mut self, process: u32) -> Result<(&mut PageStore, u32)> {
         let (container, pid) = container_and_pid(process);
         ensure!(
-            (container as usize) < self.cgroups.len(),
+            (container as usize) < self.members.len(),
             "process {process} belongs to no container of the task"
         );
         let store = match self.stores.entry(container) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(PageStore::create(&self.dir, self.store_bytes)?),
+            Entry::Vacant(new) => {
+                new.insert(PageStore::create(&self.machine.config.data_dir, self.store_bytes)?)
+            }
         };
         Ok((store, pid))
     }
 
-    fn add_memfd(&mut self, MigrateMemfd { process, inode, name }: &MigrateMemfd) -> Result<()> {
-        let cgroup = self.cgroups.get(container_and_pid(*process).0 as usize).and_then(Option::as_ref);
-        let memfd =
-            IncomingMemfd::create(name, *inode, cgroup.context("a memfd's container has no memory cgroup")?);
-        let (store, number) = self.store(*process)?;
+    fn add_memfd(&mut self, message: &MigrateMemfd) -> Result<()> {
+        let member = self.members.get(container_and_pid(message.process).0 as usize);
+        let member = member.context("a memfd belongs to no container of the task")?;
+        let cgroup = self.machine.cgroup(member);
+        let cgroup = cgroup.memory_dir().context("a memfd's container has no memory cgroup")?;
+        let dir_of = |mount: &Path| {
+            // The writable layer may not have arrived yet.
+            let is_root = mount == Path::new("/");
+            let dir = if is_root {
+                Ok(self.machine.instance_dir(member))
+            } else {
+                files_dir(&self.machine, member, mount)
+            };
+            dir.map_err(std::io::Error::other)
+        };
+        let memfd = IncomingMemfd::create(announced_memfd(message), cgroup, dir_of);
+        let (store, number) = self.store(message.process)?;
         Ok(store.add_memfd(number, memfd.context("failed to create a memfd")?)?)
     }
 }

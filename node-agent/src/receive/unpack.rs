@@ -11,12 +11,14 @@ use crate::transfer::{Archive, ArchiveReader, TaskMetadata, TreeChecksums};
 use anyhow::{Context as _, Result, bail, ensure};
 use container_checkpoint::criu::image::remap_host_ids;
 use container_checkpoint::files::{TreePolicy, TreePurpose, TreeReceiver as Tree};
+use container_checkpoint::pages::{MemfdKind, SealedStore};
 use container_checkpoint::preflight::TargetRequirements;
 use container_runtime::MountBacking;
 use container_volume::BlockReceiver;
 use dray_model::assignment::VolumeAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::spec::Verification;
+use std::collections::BTreeMap;
 use std::fs::{Metadata, Permissions, set_permissions};
 use std::io::Read;
 use std::net::Ipv4Addr;
@@ -237,20 +239,46 @@ fn root(machine: &Machine, id: &InstanceContainer, archive: &Archive) -> Result<
         Archive::Log => log_dir(machine, id),
         Archive::PreviousLog => previous_log_dir(machine, id),
         Archive::Blocks(name) | Archive::Sidecar(name, _) => bail!("archive {name} is not a directory"),
-        Archive::Tmpfs(path) => {
-            let (_, state) = live(machine, id)?;
-            let external = state.externals.iter().find(|external| external.path == *path);
-            let staged = external
-                .filter(|external| external.backing == MountBacking::Tmpfs)
-                .and_then(|external| external.staged.as_ref());
-            let staged = staged
-                .with_context(|| format!("the container has no tmpfs at {} on this node", path.display()))?;
-            // The shim has mounted an empty tmpfs at the staging path.
-            return Ok(under_root(&format!("/proc/{}/root", state.shim.pid), staged));
-        }
+        // The shim has mounted an empty tmpfs.
+        Archive::Tmpfs(path) => return staged_tmpfs(machine, id, path),
     };
     recreate_dir(&dir)?;
     Ok(dir)
+}
+
+/// Returns the directory that has the files of a waiting container's root, or of one of its tmpfs mounts.
+pub(super) fn files_dir(machine: &Machine, id: &InstanceContainer, mount: &Path) -> Result<PathBuf> {
+    if mount == Path::new("/") { Ok(upper_dir(machine, id)) } else { staged_tmpfs(machine, id, mount) }
+}
+
+fn staged_tmpfs(machine: &Machine, id: &InstanceContainer, path: &Path) -> Result<PathBuf> {
+    let (_, state) = live(machine, id)?;
+    let external = state.externals.iter().find(|external| external.path == path);
+    let staged = external
+        .filter(|external| external.backing == MountBacking::Tmpfs)
+        .and_then(|external| external.staged.as_ref());
+    let staged =
+        staged.with_context(|| format!("the container has no tmpfs at {} on this node", path.display()))?;
+    Ok(under_root(&format!("/proc/{}/root", state.shim.pid), staged))
+}
+
+/// Gives the received deleted files the temporary names by which the restore finds them.
+pub(super) fn link_deleted_files(
+    machine: &Machine,
+    id: &InstanceId,
+    memory: &BTreeMap<u32, SealedStore>,
+) -> Result<()> {
+    for (container, memfd) in
+        memory.iter().flat_map(|(at, store)| store.memfds.iter().map(move |memfd| (at, memfd)))
+    {
+        if let MemfdKind::Deleted { mount } = &memfd.origin.kind {
+            let members = list_containers(machine, id)?;
+            let member =
+                members.get(*container as usize).context("a deleted file belongs to no container")?;
+            memfd.link(&files_dir(machine, member, mount)?).context("failed to link a deleted file")?;
+        }
+    }
+    Ok(())
 }
 
 /// Resolves an absolute path relative to another process's root directory.

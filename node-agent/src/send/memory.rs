@@ -3,7 +3,9 @@
 //! sending.
 
 use super::accounting::{Invalidation, PageAccounting, ScannedProcess};
-use crate::transfer::{CHUNK_BYTES, Outbox, OutboxItem, Pages, container_and_pid, process_number, runs};
+use crate::transfer::{
+    CHUNK_BYTES, Outbox, OutboxItem, Pages, announce_memfd, container_and_pid, process_number, runs,
+};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::dirty::{
     DirtyPageTracker, MemfdScan, MemoryScan, PageBatch, PageReadError, read_pages,
@@ -11,7 +13,7 @@ use container_checkpoint::dirty::{
 use container_checkpoint::pages::FIRST_MEMFD_NUMBER;
 use container_checkpoint::{ExcludedMemory, PAGE_BYTES, Ranges, Span};
 use dray_proto::internal::migrate_request::Message;
-use dray_proto::internal::{MigrateCarried, MigrateDrop, MigrateForget, MigrateMemfd, MigrateMissing};
+use dray_proto::internal::{MigrateCarried, MigrateDrop, MigrateForget, MigrateMissing};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -71,7 +73,7 @@ impl MemorySender {
                 written: &process.written,
                 carried: &process.mappings,
             }));
-            for MemfdScan { number, inode, name, fresh, present, written } in &scan.memfds {
+            for MemfdScan { number, origin, fresh, present, written } in &scan.memfds {
                 let process = process_number(*container, *number);
                 seen.push(ScannedProcess {
                     process,
@@ -81,11 +83,7 @@ impl MemorySender {
                     written,
                     carried: &no_mappings,
                 });
-                new_memfds.extend(fresh.then(|| MigrateMemfd {
-                    process,
-                    inode: *inode,
-                    name: name.clone().into(),
-                }));
+                new_memfds.extend(fresh.then(|| announce_memfd(process, origin)));
             }
         }
         for invalidation in self.accounting.record_scan(&seen) {
@@ -170,7 +168,7 @@ impl MemorySender {
         let processes = last.iter().flat_map(|scan| &scan.processes);
         ExcludedMemory {
             processes: processes.map(|found| (found.pid, found.mappings.clone())).collect(),
-            memfds: self.trackers.values().flat_map(DirtyPageTracker::memfd_inodes).collect(),
+            memfds: self.trackers.values().flat_map(DirtyPageTracker::memfd_ids).collect(),
         }
     }
 

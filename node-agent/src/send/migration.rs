@@ -156,6 +156,10 @@ pub(super) async fn preflight(
         if params.verify == Verification::Contents {
             candidate.require_checksums();
         }
+        if history.is_none() {
+            // A checkpoint leaves these to CRIU.
+            candidate.report.ghost_bytes += candidate.report.deleted_bytes + candidate.report.huge_bytes;
+        }
         // Clear leftovers of an earlier dump before the free space is measured.
         candidate.clear_dumps()?;
         let mut blockers = candidate.blockers(machine, params)?;
@@ -243,7 +247,11 @@ impl OutgoingTransfer<'_> {
     fn memory_sender(&self, engine: TrackingEngine) -> MemorySender {
         let trackers = self.candidate.all().map(|container| {
             let tracker = DirtyPageTracker::new(engine, container.spec.freezer.clone());
-            let tracker = if self.request.migration.is_some() { tracker.with_files() } else { tracker };
+            let tracker = if self.request.migration.is_some() {
+                tracker.with_files(container.mount_points())
+            } else {
+                tracker
+            };
             (container.member.number, tracker)
         });
         MemorySender::new(trackers.collect(), self.stream.outbox.clone())

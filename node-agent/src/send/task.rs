@@ -6,6 +6,7 @@ use crate::instance::{
 };
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow, ensure};
+use container_checkpoint::dirty::MountPoints;
 use container_checkpoint::files::TreeSender;
 use container_checkpoint::preflight::{
     Blocker, PreflightError, PreflightReport, TargetRequirements, confirm_blockers, find_shared_open_file,
@@ -13,6 +14,7 @@ use container_checkpoint::preflight::{
 };
 use container_checkpoint::{DumpSpec, Freezer, SharedNamespaces};
 use container_runtime::{Adopted, Container, MountBacking, ShimState};
+use dray_linux::mount_view::MountView;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{MigrationParams, TrackingEngine};
 use std::os::unix::fs::MetadataExt;
@@ -99,6 +101,16 @@ impl DumpCandidate {
         self.sidecars.iter_mut().for_each(DumpCandidate::require_checksums);
     }
 
+    /// Returns the container's mount points, each with whether its files are transferred one by one.
+    pub(super) fn mount_points(&self) -> MountPoints {
+        let mounts = self
+            .state
+            .externals
+            .iter()
+            .map(|mount| (mount.path.clone(), mount.backing == MountBacking::Tmpfs));
+        mounts.chain([("/".into(), true)]).collect()
+    }
+
     /// Creates an empty directory for each container's CRIU images.
     pub(super) fn clear_dumps(&self) -> Result<()> {
         self.all().try_for_each(|one| recreate_dir(&one.spec.images))
@@ -155,10 +167,10 @@ impl DumpCandidate {
     /// Returns the memory used by files in the container's tmpfs mounts. Unreadable mounts are skipped here
     /// and fail the migration later.
     fn tmpfs_bytes(&self) -> u64 {
-        let root = PathBuf::from(format!("/proc/{}/root", self.spec.init));
+        let Ok(view) = MountView::of(self.spec.init) else { return 0 };
         let mounts = self.state.externals.iter().filter(|external| external.backing == MountBacking::Tmpfs);
         let pending =
-            mounts.filter_map(|tmpfs| TreeSender::open_tmpfs(&root, &tmpfs.path).ok()?.pending().ok());
+            mounts.filter_map(|tmpfs| TreeSender::open_tmpfs(&view.root(), &tmpfs.path).ok()?.pending().ok());
         pending.fold(0, |sum, pending| sum.saturating_add(pending.send_bytes))
     }
 
@@ -221,8 +233,8 @@ pub(super) fn ensure_no_blockers(blockers: &[Blocker]) -> Result<()> {
 /// per-process overhead.
 fn checkpoint_bytes(report: &PreflightReport, engine: TrackingEngine) -> u64 {
     let memory = match engine {
-        TrackingEngine::WriteProtect | TrackingEngine::SoftDirty => report.huge_bytes,
-        TrackingEngine::None => report.resident_bytes,
+        TrackingEngine::WriteProtect | TrackingEngine::SoftDirty => 0,
+        TrackingEngine::None => report.resident_bytes + report.huge_bytes + report.deleted_bytes,
     };
     memory + report.ghost_bytes + PER_PROCESS_IMAGE_BYTES * report.counts.processes
 }
@@ -244,11 +256,11 @@ mod tests {
         };
         assert_eq!(
             checkpoint_bytes(&report, TrackingEngine::WriteProtect),
-            370 + 2 * PER_PROCESS_IMAGE_BYTES
+            300 + 2 * PER_PROCESS_IMAGE_BYTES
         );
         assert_eq!(
             checkpoint_bytes(&report, TrackingEngine::None),
-            (1 << 30) + 300 + 2 * PER_PROCESS_IMAGE_BYTES
+            (1 << 30) + 370 + 2 * PER_PROCESS_IMAGE_BYTES
         );
     }
 }

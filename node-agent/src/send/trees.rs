@@ -11,9 +11,9 @@ use container_checkpoint::files::{FileReadStats, TreeSender, TreeState};
 use container_runtime::{Container, MountBacking};
 use container_volume::VolumeFreezeGuard;
 use dray_linux::clock::unix_us;
+use dray_linux::mount_view::MountView;
 use dray_model::ids::InstanceId;
 use std::convert::Infallible;
-use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
@@ -46,11 +46,11 @@ impl FileSender {
         let mut trees: Vec<_> =
             on_disk.map(|(archive, dir)| Ok((archive, TreeSender::open(&dir)?))).collect::<Result<_>>()?;
         for candidate in candidate.all() {
+            let view = MountView::of(candidate.spec.init).context("failed to find the container's mounts")?;
             for external in candidate.state.externals.iter().filter(|e| e.backing == MountBacking::Tmpfs) {
-                let root = format!("/proc/{}/root", candidate.spec.init);
                 let archive =
                     Archive::Tmpfs(external.path.clone()).for_container(candidate.member.secondary_name());
-                trees.push((archive, TreeSender::open_tmpfs(Path::new(&root), &external.path)?));
+                trees.push((archive, TreeSender::open_tmpfs(&view.root(), &external.path)?));
             }
         }
         Ok(FileSender {

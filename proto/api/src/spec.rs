@@ -151,6 +151,7 @@ structs! {
         liveness_probe,
         lifecycle,
         init,
+        systemd,
         depends_on,
         stdin,
         tty,

@@ -6,6 +6,8 @@
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::fmt;
+use std::str::FromStr;
 
 /// The features of a node's CPU. If there are no flags, the CPU is unknown and assumed to be compatible.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,6 +16,47 @@ pub struct CpuFeatures {
     pub flags: BTreeSet<String>,
     /// Size of the XSAVE area in bytes, or 0 if unknown.
     pub xsave_bytes: u32,
+}
+
+/// The most CPU features that a task is told to use, so that it can migrate to older CPUs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CpuBaseline {
+    /// All features of the node on which the task starts.
+    #[default]
+    #[serde(rename = "native")]
+    Native,
+    /// The psABI's level 2 and AES-NI: Intel since Westmere, AMD since Bulldozer.
+    #[serde(rename = "x86-64-v2")]
+    V2,
+    /// The psABI's level 3, AES-NI, ADX and XSAVEC: Intel since Skylake, AMD since Zen.
+    #[serde(rename = "x86-64-v3")]
+    V3,
+}
+
+/// The flags of [`CpuBaseline::V2`], and those that [`CpuBaseline::V3`] adds.
+const BASELINE_FLAGS: [&str; 2] = [
+    "fpu tsc cx8 cmov clflush mmx fxsr sse sse2 syscall lm rdtscp pni ssse3 cx16 sse4_1 sse4_2 popcnt lahf_lm aes pclmulqdq",
+    "avx avx2 bmi1 bmi2 f16c fma abm movbe xsave xsaveopt xsavec fsgsbase rdrand rdseed adx 3dnowprefetch",
+];
+
+impl CpuBaseline {
+    const NAMES: [(CpuBaseline, &str); 3] =
+        [(CpuBaseline::Native, "native"), (CpuBaseline::V2, "x86-64-v2"), (CpuBaseline::V3, "x86-64-v3")];
+}
+
+impl FromStr for CpuBaseline {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let found = Self::NAMES.into_iter().find(|(_, name)| *name == text);
+        found.map(|(baseline, _)| baseline).ok_or("expected native, x86-64-v2 or x86-64-v3")
+    }
+}
+
+impl fmt::Display for CpuBaseline {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(Self::NAMES.iter().find(|(baseline, _)| baseline == self).map_or("", |(_, name)| name))
+    }
 }
 
 /// The x86 flags for instructions or registers that user space can use, other than those in `FAMILIES`.
@@ -29,6 +72,24 @@ const INSTRUCTIONS: &str = "\
 const FAMILIES: &[&str] = &["avx", "amx"];
 
 impl CpuFeatures {
+    /// Removes the features that a task with this baseline doesn't use.
+    pub fn limit_to(&mut self, baseline: Option<CpuBaseline>) {
+        let levels = match baseline.unwrap_or_default() {
+            CpuBaseline::Native => return,
+            CpuBaseline::V2 => &BASELINE_FLAGS[..1],
+            CpuBaseline::V3 => &BASELINE_FLAGS[..],
+        };
+        self.flags.retain(|flag| levels.iter().flat_map(|level| level.split(' ')).any(|kept| kept == flag));
+        if !self.has_fixed_xsave_area() {
+            self.xsave_bytes = 0;
+        }
+    }
+
+    /// Whether glibc's lazy binding uses XSAVE, which also writes the registers of a newer CPU, past the end of its buffer.
+    fn has_fixed_xsave_area(&self) -> bool {
+        self.flags.contains("xsave") && !self.flags.contains("xsavec")
+    }
+
     /// The features that a process started on this CPU may use and that `target` lacks, sorted. Empty if the
     /// process can migrate.
     #[must_use]
@@ -38,8 +99,9 @@ impl CpuFeatures {
         }
         let gone = self.flags.difference(&target.flags).filter(|flag| self.is_user_visible(flag));
         let mut missing: Vec<String> = gone.cloned().collect();
-        // A larger XSAVE area is harmless; with a smaller one the kernel can't restore the registers.
-        if self.xsave_bytes > target.xsave_bytes && target.xsave_bytes > 0 {
+        // With a smaller XSAVE area, the kernel can't restore the registers.
+        let differs = self.xsave_bytes != target.xsave_bytes && self.xsave_bytes.min(target.xsave_bytes) > 0;
+        if differs && (self.xsave_bytes > target.xsave_bytes || self.has_fixed_xsave_area()) {
             missing.push(format!("{} bytes of saved registers", self.xsave_bytes));
         }
         missing
@@ -74,6 +136,30 @@ mod tests {
         check(&old, &old, &[]);
         check(&old, &new, &[]);
         check(&new, &old, &["amx_tile", "avx512f", "2432 bytes of saved registers"]);
+    }
+
+    #[test]
+    fn baseline_limits_what_the_target_needs() {
+        let old = cpu("fpu sse4_2", 576);
+        for (baseline, missing) in [
+            ("x86-64-v2", &["aes"][..]),
+            ("x86-64-v3", &["aes", "avx2"]),
+            ("native", &["aes", "avx2", "avx512f", "2432 bytes of saved registers"]),
+        ] {
+            let mut new = cpu("fpu sse4_2 aes avx2 avx512f", 2432);
+            new.limit_to(baseline.parse().ok());
+            check(&new, &old, missing);
+        }
+    }
+
+    #[test]
+    fn larger_xsave_area_needs_xsavec_or_level_2() {
+        let (mut haswell, new) = (cpu("fpu xsave", 832), cpu("fpu xsave xsavec", 2432));
+        check(&cpu("fpu xsave xsavec", 832), &new, &[]);
+        haswell.limit_to(Some(CpuBaseline::V3));
+        check(&haswell, &new, &["832 bytes of saved registers"]);
+        haswell.limit_to(Some(CpuBaseline::V2));
+        check(&haswell, &new, &[]);
     }
 
     #[test]

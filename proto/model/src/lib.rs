@@ -53,7 +53,7 @@ pub use address::{ClusterCidr, Mac};
 pub use checkpoint::{Checkpoint, CheckpointPhase};
 pub use cluster::{ClusterId, LogMismatch, LogPosition};
 pub use condition::Condition;
-pub use cpu::CpuFeatures;
+pub use cpu::{CpuBaseline, CpuFeatures};
 pub use health::Probe;
 pub use ids::{CheckpointName, Epoch, GroupId, InstanceId, MigrationId, NodeName, TaskId, WorkloadName};
 pub use migration::{Migration, MigrationPhase};

@@ -3,6 +3,7 @@
 //! The Raft log and its snapshots store these types as JSON. The field names that users write are defined in
 //! `proto/dray/v1/manifest.proto`.
 
+use crate::cpu::CpuBaseline;
 use crate::duration;
 use crate::floating_ip::FloatingIpRequest;
 use crate::health::{Health, Lifecycle, Probe};
@@ -266,6 +267,9 @@ pub struct Template {
     /// Whether the containers share a PID namespace.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub share_process_namespace: bool,
+    /// `None` stands for the cluster's default until the workload is applied, and for `native` afterwards.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_baseline: Option<CpuBaseline>,
 }
 
 impl Template {
@@ -278,6 +282,17 @@ impl Template {
     /// The default termination grace period between the stop signal and SIGKILL.
     pub fn default_termination_grace_period() -> Duration {
         Duration::from_secs(10)
+    }
+
+    /// Fills in the cluster's CPU baseline, unless systemd would hide it from the software.
+    pub fn default_cpu_baseline(&mut self, default: Option<CpuBaseline>) {
+        let has_systemd = self.containers.iter().any(|container| container.systemd);
+        self.cpu_baseline = self.cpu_baseline.or(default.filter(|_| !has_systemd));
+    }
+
+    /// The main container's stop signal, unless its image decides. SIGTERM would only make systemd reload itself.
+    pub fn effective_stop_signal(&self) -> Option<String> {
+        self.stop_signal.clone().or_else(|| self.container().systemd.then(|| "SIGRTMIN+3".into()))
     }
 
     /// Whether a task of this template has volumes.
@@ -376,6 +391,9 @@ pub struct Container {
     /// Whether PID 1 is an init process that forwards signals and reaps orphans, as with `docker run --init`.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub init: bool,
+    /// Whether PID 1 is systemd, which manages a cgroup subtree of its own.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub systemd: bool,
     /// The sidecars that must be ready before this container starts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub depends_on: Vec<String>,

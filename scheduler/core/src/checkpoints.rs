@@ -174,5 +174,7 @@ pub(crate) fn after_reboot<'a>(state: &'a State, task: &Task) -> Option<&'a Chec
 /// are known.
 pub(crate) fn required_capabilities(state: &State, checkpoint: &Checkpoint) -> Capabilities {
     let taker = || state.node(&checkpoint.node).map(|node| &node.info.capabilities);
-    checkpoint.needs.as_deref().or_else(taker).cloned().unwrap_or_default()
+    let mut needs = checkpoint.needs.as_deref().or_else(taker).cloned().unwrap_or_default();
+    needs.cpu_features.limit_to(checkpoint.subject.spec.template.cpu_baseline);
+    needs
 }

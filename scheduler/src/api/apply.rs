@@ -232,7 +232,8 @@ impl Api {
     fn step(&self, item: &Item, options: &ApplyOptions) -> Result<Op, Status> {
         let op = match &item.object {
             Checked::Workload(workload) => {
-                let CheckedWorkload { name, labels, spec } = CheckedWorkload::clone(workload);
+                let CheckedWorkload { name, labels, mut spec } = CheckedWorkload::clone(workload);
+                spec.template.default_cpu_baseline(self.cluster.cpu_baseline());
                 Op::ApplyWorkload { name, labels, spec: spec.into() }
             }
             Checked::Secret(CheckedSecret { id, entries }) => {

@@ -45,6 +45,7 @@ pub struct AppSpec<'a> {
     pub budget: &'a str,
     /// Mount path of the application's volume. Empty for no volume.
     pub volume: &'a str,
+    pub systemd: bool,
 }
 
 /// Default settings that suit most applications.
@@ -57,6 +58,7 @@ pub const DEFAULT_APP: AppSpec<'static> = AppSpec {
     client: "",
     budget: "100ms",
     volume: "",
+    systemd: false,
 };
 
 /// A running application and its client container.
@@ -113,6 +115,9 @@ fn reference(image: &str) -> Result<&'static str> {
         "openjdk25" => "openjdk:25",
         "nodejs26" => "nodejs:26",
         "jupyter" => "jupyter:2",
+        "chromium" => "chromium:stable",
+        "haproxy" => "haproxy:2",
+        "debian" => "debian:13",
         "dray-load" => "load:1",
         "dray-state" => "state:1",
         other => bail!("unknown test image {other}"),
@@ -130,10 +135,11 @@ fn import(cluster: &Cluster, image: &str) -> Result<()> {
 
 /// Returns the application's manifest as JSON, which is valid YAML.
 fn manifest(app: AppSpec<'_>) -> Result<String> {
-    let AppSpec { name, image, command, args, memory, budget, volume, .. } = app;
+    let AppSpec { name, image, command, args, memory, budget, volume, systemd, .. } = app;
     let mut container = json!({
         "name": "main",
         "image": reference(image)?,
+        "systemd": systemd,
         "resources": { "requests": { "cpu": "50m", "memory": "32Mi" }, "limits": { "memory": memory, "pids": 1000 } },
     });
     for (key, words) in [("command", command), ("args", args)] {
@@ -198,6 +204,11 @@ impl<'c> AppFixture<'c> {
     /// Runs a script in the client container and returns its stdout.
     pub fn run(&self, script: &str) -> Result<String> {
         self.cluster.ctl(&["exec", CLIENT_TASK, "--", "/bin/sh", "-c", script])
+    }
+
+    /// Runs a script in the application's container and returns its stdout.
+    pub fn run_in_app(&self, script: &str) -> Result<String> {
+        self.cluster.ctl(&["exec", &self.task, "--", "/bin/sh", "-c", script])
     }
 
     /// Retries a client script for up to a minute until it succeeds, since the application may still be

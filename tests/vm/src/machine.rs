@@ -104,6 +104,11 @@ impl Machine {
         Guest::new(&self.name, &self.file("agent"))
     }
 
+    /// Replaces the VM's CPU with one of QEMU's models, from its next boot.
+    pub fn set_cpu_model(&mut self, model: &'static str) {
+        self.size.cpu_model = model;
+    }
+
     /// Starts QEMU with `kernel`, first powering the VM off if it is running.
     pub fn power_on(&mut self, kernel: Kernel) -> Result<()> {
         self.cut_power();

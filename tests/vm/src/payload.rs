@@ -16,7 +16,7 @@ pub const MOUNT: &str = "/mnt/dray";
 /// The binaries that the kernel tier runs without installing them.
 const BINARIES: [&str; 3] = ["dray-scheduler", "dray-node-agent", "clusterctl"];
 const FILES: [&str; 2] = ["deploy", "examples"];
-const IMAGE_BYTES: u64 = 1 << 30;
+const IMAGE_BYTES: u64 = 4 << 30;
 
 /// The sources of the payload disk's files.
 #[derive(Debug, Clone)]

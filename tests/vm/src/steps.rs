@@ -4,6 +4,7 @@
 pub mod cross_kernel;
 pub mod kernel;
 pub mod power;
+pub mod reach;
 pub mod reboot;
 pub mod upgrade;
 
@@ -38,7 +39,7 @@ pub struct TestStep {
 
 /// The steps of the cluster tier, including an upgrade to a simulated next release. Machine 3 is the one that
 /// loses power; the first time, it reboots into the newer kernel.
-pub const STEPS: [TestStep; 12] = [
+pub const STEPS: [TestStep; 14] = [
     TestStep { name: kernel::ENVIRONMENT_STEP, run: kernel::check_environment },
     TestStep { name: "three commands create a cluster from the packages", run: installs },
     TestStep { name: "an image is imported and Redis runs", run: starts_redis },
@@ -56,6 +57,8 @@ pub const STEPS: [TestStep; 12] = [
     },
     TestStep { name: "the source loses power during two migrations", run: power::source_loses_power },
     TestStep { name: "the cluster recovers from a reboot of all machines", run: power::all_reboot },
+    TestStep { name: "Debian with systemd migrates, with its units' limits", run: reach::system_container },
+    TestStep { name: "a CPU baseline lets tasks migrate to an older CPU", run: reach::cpu_baseline },
     TestStep { name: "a rotation, a removal and a purge leave nothing behind", run: purges },
 ];
 

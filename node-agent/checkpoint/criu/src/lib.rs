@@ -8,6 +8,8 @@ pub mod cache;
 pub mod cgroup_attach;
 mod cgroups;
 pub mod cow;
+pub mod executables;
+pub mod ghosts;
 pub mod image;
 pub mod jail;
 pub mod join;

@@ -19,20 +19,21 @@ const INODE_SEALS: u32 = 6;
 const INODE_ID: u32 = 7;
 const INODE_HUGE_PAGES: u32 = 8;
 const INODE_MODE: u32 = 9;
-const ENTRY_KIND: u32 = 1;
-const ENTRY_REGULAR: u32 = 3;
+pub(crate) const ENTRY_KIND: u32 = 1;
+pub(crate) const ENTRY_ID: u32 = 2;
+pub(crate) const ENTRY_REGULAR: u32 = 3;
 const ENTRY_MEMFD: u32 = 20;
 const DESCRIPTOR_KIND: u32 = 3;
-const KIND_REGULAR: u32 = 1;
+pub(crate) const KIND_REGULAR: u32 = 1;
 const KIND_MEMFD: u32 = 18;
 /// The ID, flags and offset have the same numbers for memfds and regular files.
-const ID: u32 = 1;
-const FLAGS: u32 = 2;
-const OFFSET: u32 = 3;
+pub(crate) const ID: u32 = 1;
+pub(crate) const FLAGS: u32 = 2;
+pub(crate) const OFFSET: u32 = 3;
 const MEMFD_OWNER: u32 = 4;
 const MEMFD_INODE_ID: u32 = 5;
-const REGULAR_OWNER: u32 = 5;
-const REGULAR_NAME: u32 = 6;
+pub(crate) const REGULAR_OWNER: u32 = 5;
+pub(crate) const REGULAR_NAME: u32 = 6;
 const REGULAR_IS_EXTERNAL: u32 = 9;
 const IS_MEMFD_MAPPING: u64 = 1 << 14;
 
@@ -49,38 +50,40 @@ pub struct MemfdAttributes {
     pub seals: u32,
 }
 
-/// The name under which CRIU must inherit the memfd that replaces the one with `inode`.
+/// Identifies a memfd of the dump. Those of huge pages are numbered separately.
 #[must_use]
-pub fn inherit_key(inode: u64) -> String {
-    format!("{INHERIT_KEY_PREFIX}{inode}]")
+pub fn memfd_key(inode: u64, is_huge: bool) -> u64 {
+    // CRIU records the lower 32 bits.
+    inode & u64::from(u32::MAX) | u64::from(is_huge) << 32
 }
 
-/// Makes the memfds with these inodes external, and returns the attributes of those that the images use.
-pub fn make_external(
-    images: &Path,
-    inodes: &[u64],
-) -> Result<BTreeMap<u64, MemfdAttributes>, ImagePatchError> {
-    let (mut found, mut inode_of_id, path) = (BTreeMap::new(), BTreeMap::new(), images.join("memfd.img"));
-    if inodes.is_empty() || !path.exists() {
+/// The name under which CRIU must inherit the memfd that replaces the one with this [`memfd_key`].
+#[must_use]
+pub fn inherit_key(key: u64) -> String {
+    format!("{INHERIT_KEY_PREFIX}{key}]")
+}
+
+/// Makes the memfds with these keys ([`memfd_key`]) external, and returns the attributes of those that the images use.
+pub fn make_external(images: &Path, keys: &[u64]) -> Result<BTreeMap<u64, MemfdAttributes>, ImagePatchError> {
+    let (mut found, mut key_of_id, path) = (BTreeMap::new(), BTreeMap::new(), images.join("memfd.img"));
+    if keys.is_empty() || !path.exists() {
         return Ok(found);
     }
     edit_entries(&path, |entries| {
         for entry in std::mem::take(entries) {
-            // CRIU records the lower 32 bits.
-            let number = entry.long(INODE_NUMBER)?;
-            match inodes.iter().find(|inode| **inode & u64::from(u32::MAX) == number) {
-                Some(&inode) if !entry.has(INODE_HUGE_PAGES) => {
-                    inode_of_id.insert(entry.long(INODE_ID)?, inode);
-                    found.insert(inode, attributes(&entry)?);
-                }
-                Some(_) | None => entries.push(entry),
+            let key = memfd_key(entry.long(INODE_NUMBER)?, entry.has(INODE_HUGE_PAGES));
+            if keys.contains(&key) {
+                key_of_id.insert(entry.long(INODE_ID)?, key);
+                found.insert(key, attributes(&entry)?);
+            } else {
+                entries.push(entry);
             }
         }
         Ok(())
     })?;
     let mut files = BTreeSet::new();
     edit_entries(&images.join("files.img"), |entries| {
-        entries.iter_mut().try_for_each(|entry| convert_file(entry, &inode_of_id).map(|id| files.extend(id)))
+        entries.iter_mut().try_for_each(|entry| convert_file(entry, &key_of_id).map(|id| files.extend(id)))
     })?;
     for path in images_named(images, "fdinfo-")? {
         edit_entries(&path, |entries| entries.iter_mut().try_for_each(|fd| convert_descriptor(fd, &files)))?;
@@ -106,19 +109,19 @@ fn attributes(inode: &RawMessage<'_>) -> Result<MemfdAttributes, MalformedMessag
 /// Converts an open file of one of the memfds, and returns its ID.
 fn convert_file(
     entry: &mut RawMessage<'_>,
-    inode_of_id: &BTreeMap<u64, u64>,
+    key_of_id: &BTreeMap<u64, u64>,
 ) -> Result<Option<u64>, MalformedMessage> {
     if entry.number(ENTRY_KIND)? != KIND_MEMFD {
         return Ok(None);
     }
     let memfd = entry.message(ENTRY_MEMFD)?;
-    let Some(inode) = inode_of_id.get(&memfd.long(MEMFD_INODE_ID)?) else { return Ok(None) };
+    let Some(key) = key_of_id.get(&memfd.long(MEMFD_INODE_ID)?) else { return Ok(None) };
     let (id, mut regular) = (memfd.long(ID)?, RawMessage::default());
     for field in [ID, FLAGS, OFFSET] {
         regular.set_long(field, memfd.long(field)?);
     }
     regular.set_bytes(REGULAR_OWNER, [memfd.bytes(MEMFD_OWNER)?]);
-    regular.set_bytes(REGULAR_NAME, [inherit_key(*inode)]);
+    regular.set_bytes(REGULAR_NAME, [inherit_key(*key)]);
     regular.set_numbers(REGULAR_IS_EXTERNAL, [1]);
     entry.set_numbers(ENTRY_KIND, [KIND_REGULAR]);
     entry.set_numbers(ENTRY_MEMFD, []);

@@ -20,8 +20,18 @@ use std::path::{Path, PathBuf};
 
 use crate::CriuEnvironment;
 use crate::sys::ChildMount;
+use dray_linux::mount_view::MountView;
 
 impl CriuEnvironment {
+    /// Hides from CRIU that `init` has called chroot(2), which CRIU refuses because it takes the container's files and
+    /// mounts from `/proc/PID`. `view` must outlive the dump.
+    pub fn hide_chroot(&mut self, init: i32, view: &MountView) -> io::Result<()> {
+        for name in ["root", "mountinfo"] {
+            self.mounts.push(bind(&view.dir().join(name), format!("/proc/{init}/{name}").as_ref())?);
+        }
+        Ok(())
+    }
+
     /// Lets CRIU open the namespaces of `init` from any user namespace. Any symlinks needed for that are
     /// created in `dir`.
     pub fn expose_namespaces(&mut self, init: i32, dir: &Path) -> io::Result<()> {
@@ -43,10 +53,14 @@ impl CriuEnvironment {
             symlink(format!("../../self/fd/{}", namespace.as_raw_fd()), dir.join(entry.file_name()))?;
             self.inherit.push(namespace.into());
         }
-        let text = |path: &Path| CString::new(path.as_os_str().as_encoded_bytes());
-        self.mounts.push(ChildMount { source: text(dir)?, target: text(&namespaces)?, kind: None });
+        self.mounts.push(bind(dir, &namespaces)?);
         Ok(())
     }
+}
+
+fn bind(source: &Path, target: &Path) -> io::Result<ChildMount> {
+    let text = |path: &Path| CString::new(path.as_os_str().as_encoded_bytes());
+    Ok(ChildMount { source: text(source)?, target: text(target)?, kind: None })
 }
 
 /// The namespaces that a sidecar or init container shares with the main container of its task.

@@ -88,9 +88,6 @@ pub struct CriuOptions {
     pub inherit_fd: Vec<InheritFd>,
     #[prost(enumeration = "CgroupMode", optional, tag = "34")]
     pub manage_cgroups_mode: Option<i32>,
-    /// Maximum size in bytes of an unlinked open file that CRIU copies into its images (a "ghost file").
-    #[prost(uint32, optional, tag = "35")]
-    pub ghost_limit: Option<u32>,
     /// Paths in the container that CRIU scans to resolve the files of inotify watches.
     #[prost(string, repeated, tag = "36")]
     pub irmap_scan_paths: Vec<String>,

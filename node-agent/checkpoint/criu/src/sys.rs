@@ -11,6 +11,8 @@ use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::unistd::write;
+use rustix::fs::CWD;
+use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 
 use crate::jail::Jail;
 
@@ -82,10 +84,21 @@ impl ChildSetup {
 
 impl ChildMount {
     fn perform(&self) -> io::Result<()> {
-        let flags = if self.kind.is_some() { MsFlags::empty() } else { MsFlags::MS_BIND };
         let (source, target) = (self.source.as_c_str(), self.target.as_c_str());
-        mount(Some(source), target, self.kind.as_deref(), flags, None::<&str>)?;
-        Ok(())
+        if let Some(kind) = self.kind.as_deref() {
+            return Ok(mount(Some(source), target, Some(kind), MsFlags::empty(), None::<&str>)?);
+        }
+        // Unlike mount(2), these calls can put one symlink over another.
+        let flags = OpenTreeFlags::OPEN_TREE_CLONE
+            | OpenTreeFlags::OPEN_TREE_CLOEXEC
+            | OpenTreeFlags::AT_SYMLINK_NOFOLLOW;
+        Ok(move_mount(
+            open_tree(CWD, source, flags)?,
+            c"",
+            CWD,
+            target,
+            MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
+        )?)
     }
 }
 

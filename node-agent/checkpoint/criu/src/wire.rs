@@ -162,6 +162,11 @@ impl<'a> RawMessage<'a> {
         numbers.collect::<Option<_>>().ok_or(MalformedMessage::Field(field))
     }
 
+    /// Whether a repeated protobuf field has an integer other than zero.
+    pub fn has_nonzero(&self, field: u32) -> bool {
+        self.values(field).any(|value| value.number() != Some(0))
+    }
+
     fn only(&self, field: u32) -> Result<Option<&Value<'a>>, MalformedMessage> {
         let mut values = self.values(field);
         let first = values.next();

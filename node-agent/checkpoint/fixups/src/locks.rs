@@ -22,10 +22,8 @@ mod entry;
 mod take;
 
 use std::collections::BTreeMap;
-use std::panic::resume_unwind;
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::thread::{self, JoinHandle};
-use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -79,26 +77,9 @@ pub enum LockError {
     },
 }
 
-/// A background scan of a frozen container's file locks. It runs in parallel with CRIU's dump, so it adds no
-/// freeze time.
-pub struct LockScan(io::Result<JoinHandle<Result<Vec<HeldLock>, LockError>>>);
-
-impl LockScan {
-    pub fn start(freezer: Freezer) -> Self {
-        Self(thread::Builder::new().name("locks".to_owned()).spawn(move || held_locks(&freezer)))
-    }
-
-    /// Waits for the background scan to finish and returns every file lock that the container's processes
-    /// hold.
-    pub fn finish(self) -> Result<Vec<HeldLock>, LockError> {
-        let scan = self.0.context("spawn the thread that scans file locks")?;
-        scan.join().unwrap_or_else(|panic| resume_unwind(panic))
-    }
-}
-
 /// Lists every lock that a frozen container's processes hold. Takes about 5 microseconds per open file,
 /// whereas reading `/proc/locks` blocks for 10 ms or more.
-fn held_locks(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
+pub fn held_locks(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
     let mut found = Vec::new();
     for (process, pid) in processes(freezer)? {
         for fd in descriptors(pid, Path::is_absolute)

@@ -24,15 +24,15 @@ const PENDING_BYTES_MAX: usize = 64 << 20;
 /// A file's device and inode numbers, in the kernel's `fdinfo` encoding.
 type Inode = (u64, u64);
 
-/// Returns the in-container paths of all files that the container's processes watch with inotify.
-pub fn paths(init: i32, freezer: &Freezer) -> Vec<String> {
+/// Returns the in-container paths of all files that the container's processes watch with inotify. `root` leads to
+/// the container's root directory.
+pub fn paths(root: &Path, freezer: &Freezer) -> Vec<String> {
     let pids = freezer.pids().unwrap_or_default();
     let watched = distinct(pids.into_iter().flat_map(watched_by));
     if watched.is_empty() {
         return Vec::new();
     }
-    let root = PathBuf::from(format!("/proc/{init}/root"));
-    directory(CWD, &root, ResolveFlags::empty()).map(|root| find(&root, watched)).unwrap_or_default()
+    directory(CWD, root, ResolveFlags::empty()).map(|root| find(&root, watched)).unwrap_or_default()
 }
 
 /// Returns the devices, in stat(2) encoding, on which the given processes watch files with inotify.

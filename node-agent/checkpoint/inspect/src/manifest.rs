@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use checkpoint_fixups::cgroups::CgroupTree;
 use checkpoint_fixups::locks::HeldLock;
+use checkpoint_fixups::sqlite::CachedFileId;
 use checkpoint_fixups::terminals::Terminal;
 use dray_linux::error::{OsContext, OsError};
 
@@ -47,6 +49,11 @@ pub struct DumpManifest {
     /// The file locks that the container's processes held.
     pub locks: Vec<HeldLock>,
     pub terminals: Vec<Terminal>,
+    /// Where SQLite remembers the device and inode numbers of its databases.
+    #[serde(default)]
+    pub databases: Vec<CachedFileId>,
+    #[serde(default)]
+    pub cgroups: CgroupTree,
 }
 
 /// An error writing, reading or applying a dump manifest, Dray's metadata file among CRIU's images.
@@ -73,6 +80,8 @@ impl DumpManifest {
             mounts: mounts.into_iter().collect(),
             locks,
             terminals: Vec::new(),
+            databases: Vec::new(),
+            cgroups: CgroupTree::default(),
         }
     }
 

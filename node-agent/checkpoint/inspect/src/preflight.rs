@@ -13,7 +13,6 @@
 //! - [`diag`]: unaccepted connections, which must be checked again once the container is frozen
 
 pub mod cpu;
-mod database;
 pub mod deferred;
 pub mod diag;
 mod evaluate;
@@ -25,11 +24,11 @@ mod report;
 mod target;
 pub mod zombies;
 
-use checkpoint_fixups::{terminals, vfork};
+use checkpoint_fixups::{cgroups, chroot, sqlite, terminals, vfork};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::time::Duration;
-use std::{fs, io, thread};
+use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use thiserror::Error;
 
@@ -37,7 +36,7 @@ use checkpoint_process::freezer::{Freezer, FreezerError};
 use diag::AcceptQueue;
 use facts::{ContainerFacts, ProcessFacts, SocketAccess};
 pub use freeze_time::ObjectCounts;
-pub use frozen::inspect_frozen;
+pub use frozen::{inspect_frozen, inspect_seized};
 pub use multi_container::{find_shared_open_file, have_unix_connection};
 pub use report::{
     Blocker, Name, PreflightReport, ProcessCondition, TRANSIENT_BLOCKER_TIMEOUT, TargetResource,
@@ -49,6 +48,9 @@ pub use target::{TargetCapacity, TargetRequirements, free_bytes};
 const SCAN_COUNT: u32 = 4;
 /// Delay between consecutive scans of a container for migration blockers.
 const SCAN_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How long a scan searches all processes for their SQLite connections.
+const DATABASE_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An error that prevented a container from being inspected.
 #[derive(Debug, Error)]
@@ -164,17 +166,20 @@ fn report(facts: &ContainerFacts, mounts: &[PathBuf]) -> PreflightReport {
     let living = || facts.processes.iter().map(|process| process.pid);
     let zombies = zombies::children_of(living());
     blockers.extend(zombies::unrestorable(&zombies, living()));
+    blockers.extend(zombies::in_chroot(facts.init.pid, || !zombies.is_empty()));
     blockers.extend(terminal_blockers(&facts.processes));
     let descriptors = facts.processes.iter().flat_map(|process| &process.descriptors);
     let mapped_bytes = sum(|process| process.memory.anon_shared_bytes);
-    let unmapped_bytes = evaluate::shared_memory_bytes(&facts.processes).saturating_sub(mapped_bytes);
+    let unlinked = evaluate::unlinked_bytes(&facts.processes);
+    let unmapped_bytes = unlinked.memory.saturating_sub(mapped_bytes);
     PreflightReport {
         blockers,
         counts: ObjectCounts { zombies: zombies.len() as u64, ..evaluate::count_objects(facts) },
         resident_bytes: sum(|process| process.memory.total()) + unmapped_bytes,
         shared_bytes: mapped_bytes + unmapped_bytes,
-        huge_bytes: sum(|process| process.huge_bytes),
-        ghost_bytes: evaluate::ghost_bytes(&facts.processes),
+        huge_bytes: sum(evaluate::private_huge_bytes) + unlinked.huge_pages,
+        ghost_bytes: unlinked.ghosts,
+        deleted_bytes: unlinked.writable_layer,
         bits32: facts.processes.iter().find(|process| process.bits32).map(|process| process.name.clone()),
         defer_accept_ports: descriptors.filter_map(|fd| Some(fd.defer_accept?.port)).collect(),
     }
@@ -203,11 +208,12 @@ fn gather(init: i32, freezer: &Freezer, sockets: SocketAccess) -> Result<Contain
     Ok(ContainerFacts {
         processes,
         init: first,
-        root: fs::read_link(format!("/proc/{init}/root")).map_err(failed)?,
+        unsupported_root: chroot::unsupported_root(init).map_err(failed)?,
         sharing: vfork::sharing_permanently(&pids),
         mounts: facts::mounts(init).map_err(failed)?,
         unix: diag::unix_sockets(init).map_err(failed)?,
         multicast_groups: facts::multicast_groups(init),
+        cgroup_setting: cgroups::unsupported(freezer).map_err(failed)?,
         half_open: BTreeSet::new(),
         closed_peer_inodes: BTreeSet::new(),
         waiting: Vec::new(),
@@ -217,11 +223,19 @@ fn gather(init: i32, freezer: &Freezer, sockets: SocketAccess) -> Result<Contain
 }
 
 /// Collects the expensive information about a container that [`quick_inspect`] skips: file locks, memory
-/// usage and pending connections.
+/// usage, SQLite databases and pending connections.
 fn add_slow_facts(facts: &mut ContainerFacts, freezer: &Freezer) -> io::Result<()> {
     let init = facts.init.pid;
     facts.locks = facts::locks()?;
     facts.processes.iter_mut().for_each(|process| process.memory = facts::memory(process.pid));
+    let deadline = Instant::now() + DATABASE_SEARCH_TIMEOUT;
+    for process in &mut facts.processes {
+        // The search fails if the process exits. A futile one is slow, so the first is enough.
+        process.unknown_database = sqlite::unrecognized(process.pid, deadline).unwrap_or_default();
+        if process.unknown_database.is_some() {
+            break;
+        }
+    }
     facts.limit_bytes = facts::limit(init, freezer.dir())?;
     facts.half_open = diag::half_open_ports(init)?;
     let handshakes = diag::pending_sockets(init)?;

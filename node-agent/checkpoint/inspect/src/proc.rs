@@ -1,6 +1,7 @@
 //! Reads `/proc/PID` for preflight and verification. Sizes are bounded and invalid UTF-8 is replaced, because a container controls
 //! what these files contain.
 use checkpoint_process::bounded::TEXT_BYTES_MAX;
+use dray_linux::mount_view::MountView;
 use rustix::buffer::spare_capacity;
 use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, Stat, openat, readlinkat, statat};
 use std::fmt::Display;
@@ -9,6 +10,12 @@ use std::os::fd::OwnedFd;
 
 /// Read buffer size for files in `/proc`.
 const READ_BYTES: usize = 4096;
+
+/// Reads the mount table of a process's whole mount namespace.
+pub(crate) fn mountinfo(pid: i32) -> io::Result<String> {
+    let view = MountView::of(pid)?;
+    ProcDir::open(view.dir().display().to_string())?.read("mountinfo")
+}
 
 /// An open directory under `/proc`. It is kept open because resolving its path again for each file in it
 /// would take longer than reading the file.

@@ -7,9 +7,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-/// Maximum size of a deleted but still open file (a ghost file) that CRIU stores in its image files.
-pub const GHOST_FILE_BYTES_MAX: u32 = 256 << 20;
-
 /// Which container to dump, and where to put the CRIU images.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DumpSpec {

@@ -23,6 +23,7 @@ mod multicast;
 mod options;
 mod peers;
 mod reapply;
+mod root;
 mod snapshot;
 mod socket_files;
 mod table;
@@ -40,7 +41,8 @@ use crate::manifest::{SNAPSHOT_FILE, StdioPipes};
 use crate::spec::{DumpSpec, RestoreSpec, TcpRestoreMode};
 use crate::validation::AddedRestriction;
 use checkpoint_process::freezer::Freezer;
-use container::{BackgroundJob, Container, Side};
+use checkpoint_process::threads::BackgroundJob;
+use container::{Container, Side};
 use contents::ContentChecksums;
 pub use contents::has_contents;
 use inspect::Inspection;
@@ -164,6 +166,8 @@ impl SnapshotLoader {
             reapply::restore_personalities(&expected, &container).map_err(VerifyError::Reapply)?;
             peers::restore_listener_credentials(&expected, &container).map_err(VerifyError::Reapply)?;
         }
+        // Comes last, because init works on the whole file system above.
+        root::restore(&expected, &container).map_err(VerifyError::Reapply)?;
         Ok(RestoreVerifier { expected, container, early: None })
     }
 }

@@ -61,6 +61,13 @@ pub fn processes(freezer: &Freezer) -> Result<BTreeMap<u32, i32>, FreezerError> 
     Ok(found)
 }
 
+/// The data from which on a file without a name is pre-copied. That takes a process on the target, and a few syscalls
+/// in the freeze.
+pub const PRECOPIED_FILE_BYTES_MIN: u64 = 4 << 20;
+
+/// A container's mount points, each with whether the target recreates its files: those of the root and of a tmpfs.
+pub type MountPoints = BTreeMap<std::path::PathBuf, bool>;
+
 /// The kernel mechanism used to detect dirty pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TrackingEngine {
@@ -127,9 +134,7 @@ pub struct ProcessScan {
 pub struct MemfdScan {
     /// Takes the place of a container PID; see [`crate::pages::FIRST_MEMFD_NUMBER`].
     pub number: u32,
-    pub inode: u64,
-    /// The argument of memfd_create(2).
-    pub name: Vec<u8>,
+    pub origin: crate::pages::MemfdOrigin,
     /// Whether no earlier scan has reported the memfd.
     pub fresh: bool,
     pub present: Ranges,

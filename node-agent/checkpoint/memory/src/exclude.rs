@@ -40,8 +40,8 @@ pub use supervisor::exclude_memory;
 pub struct ExcludedMemory {
     /// Address ranges, by host PID.
     pub processes: BTreeMap<i32, Ranges>,
-    /// Inodes of whole memfds.
-    pub memfds: Vec<u64>,
+    /// The device and inode numbers of whole memfds and deleted files.
+    pub memfds: Vec<[u64; 2]>,
 }
 
 impl ExcludedMemory {

@@ -37,14 +37,14 @@ mod serve;
 mod space;
 pub mod supply;
 
+use checkpoint_process::threads::map_in_parallel;
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::io;
 use std::mem::ManuallyDrop;
-use std::num::NonZero;
 use std::os::fd::{AsFd, BorrowedFd, IntoRawFd, OwnedFd};
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
-use std::{io, thread};
 
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socketpair};
 use rustix::process::{Resource, Rlimit, WaitId, WaitIdOptions, getrlimit, setrlimit, waitid};
@@ -54,7 +54,6 @@ use thiserror::Error;
 use crate::dirty::process::container_pid;
 use crate::pages::{ProcessPages, SealedStore, UnsealError};
 use checkpoint_process::error::chain;
-use dray_linux::error::OsContext;
 use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
 use dray_linux::process::{has_exited, pidfd};
 
@@ -72,8 +71,6 @@ const REPORT_BYTES_MAX: usize = 4096;
 /// whose descriptor table it shares. The shim needs them to accept node agent connections, without which
 /// missing pages would never arrive.
 const SHIM_RESERVED_FDS: u64 = 64;
-
-const ATTACH_THREADS_MAX: usize = 8;
 
 /// A handle to a running pager, held by the process that started it. The pager is the process that fills a
 /// restored container's memory through userfaultfd.
@@ -239,47 +236,25 @@ fn attach<'a>(store: SealedStore, pids: &[i32], shim: &'a OwnedFd) -> Result<Fau
     let number = |pid: i32| container_pid(pid).ok().flatten();
     let processes: BTreeMap<u32, i32> = pids.iter().filter_map(|pid| Some((number(*pid)?, *pid))).collect();
     let mut fetcher = Fetcher::new(AbsentPages::of(&store.processes), shim);
-    let attached =
-        map_in_parallel(std::mem::take(&mut store.processes).into_iter().collect(), |(number, stored)| {
-            let pid = *processes.get(&number).ok_or(AttachError::Missing { process: number })?;
-            let process = RestoredProcess { container_pid: number, pid };
-            Ok((process, process.attach(device.as_fd(), &stored)?, stored))
-        })?;
+    let attached = map_in_parallel(std::mem::take(&mut store.processes), |(number, stored)| {
+        let pid = *processes.get(&number).ok_or(AttachError::Missing { process: number })?;
+        let process = RestoredProcess { container_pid: number, pid };
+        Ok((process, process.attach(device.as_fd(), &stored)?, stored))
+    });
+    let attached = attached.into_iter().collect::<Result<Vec<_>, AttachError>>()?;
     let eager_extents = |(_, attached, stored): &(RestoredProcess, Attached, ProcessPages)| {
         let extents = attached.eager.iter().flat_map(|span| stored.pages.within(span));
         extents.collect::<Vec<_>>()
     };
     fetcher.fetch(&store, &attached.iter().flat_map(eager_extents).collect::<Vec<_>>())?;
-    map_in_parallel(attached.iter().collect(), |(process, attached, stored)| {
+    let filled = map_in_parallel(&attached, |(process, attached, stored)| {
         process.fill_eager(attached, stored, &store)
-    })?;
+    });
+    filled.into_iter().collect::<Result<(), _>>()?;
     let spaces =
         attached.into_iter().map(|(_, attached, stored)| attached.into_space(stored.pages)).collect();
     let processes = pids.iter().filter_map(|pid| pidfd(*pid).ok()).collect();
     Ok(FaultServer::new(store, fetcher, spaces, processes))
-}
-
-/// Works on the restored processes with several threads, because the task is frozen meanwhile. Keeps their order.
-fn map_in_parallel<T: Send, U: Send>(
-    mut items: Vec<T>,
-    work: impl Fn(T) -> Result<U, AttachError> + Sync,
-) -> Result<Vec<U>, AttachError> {
-    let threads = if items.len() > 1 { thread::available_parallelism().map_or(1, NonZero::get) } else { 1 };
-    let each = items.len().div_ceil(threads.min(ATTACH_THREADS_MAX));
-    let work_on = |some: Vec<T>| some.into_iter().map(&work).collect::<Result<Vec<_>, _>>();
-    thread::scope(|scope| {
-        let mut others = Vec::new();
-        while items.len() > each {
-            let some = items.split_off(items.len() - each);
-            others.push(
-                thread::Builder::new().spawn_scoped(scope, || work_on(some)).context("start a thread")?,
-            );
-        }
-        others.into_iter().try_rfold(work_on(items)?, |mut all, other| {
-            all.extend(other.join().unwrap_or_else(|panic| resume_unwind(panic))?);
-            Ok(all)
-        })
-    })
 }
 
 fn send_report(reports: &OwnedFd, report: &PagerReport) {

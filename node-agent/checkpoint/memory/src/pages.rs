@@ -32,7 +32,7 @@ use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
 use backing::Backing;
 use dray_linux::error::{OsContext, OsError};
 pub use extents::{Extent, Extents};
-pub use memfd::{IncomingMemfd, ReceivedMemfd};
+pub use memfd::{IncomingMemfd, MemfdKind, MemfdOrigin, ReceivedMemfd};
 pub use sealed::{ProcessPages, SealedStore, UnsealError, UnsealedStore};
 use slots::{Slot, SlotAllocator};
 

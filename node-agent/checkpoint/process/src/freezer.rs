@@ -65,7 +65,8 @@ impl Freezer {
     /// the freezer hierarchy.
     pub fn at(dir: impl Into<PathBuf>) -> Result<Self, FreezerError> {
         let dir = dir.into();
-        if dir.join("freezer.state").exists() {
+        // A container may have created a cgroup with that name.
+        if dir.join("freezer.state").is_file() {
             Ok(Self { dir, interface: Interface::V1 })
         } else if dir.join("cgroup.freeze").exists() {
             Ok(Self { dir, interface: Interface::V2 })
@@ -165,15 +166,9 @@ impl Freezer {
 
     /// Returns the PIDs of all processes in the cgroup and its descendants.
     pub fn pids(&self) -> Result<Vec<i32>, FreezerError> {
-        let mut pids = Vec::new();
-        let mut dirs = vec![self.dir.clone()];
-        while let Some(dir) = dirs.pop() {
-            let list = dir.join("cgroup.procs");
-            let text = fs::read_to_string(&list).path_context("read", &list)?;
-            pids.extend(text.lines().filter_map(|line| line.trim().parse::<i32>().ok()));
-            dirs.extend(children(&dir).path_context("read", &dir)?);
-        }
-        Ok(pids)
+        let all = dray_linux::cgroup::processes(&self.dir)
+            .path_context("list the processes of cgroup", &self.dir)?;
+        Ok(all.into_iter().flat_map(|(_, pids)| pids).collect())
     }
 
     fn set(&self, frozen: bool) -> Result<(), FreezerError> {
@@ -195,16 +190,18 @@ impl Freezer {
     }
 }
 
-fn children(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            found.push(entry.path());
-        }
-    }
-    Ok(found)
-}
-
 /// Timeout for freezing a container's cgroup, which usually takes about a millisecond.
 pub const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn child_cgroup_cannot_pose_as_the_v1_freezer() {
+        let cgroup = tempfile::tempdir().unwrap();
+        fs::create_dir(cgroup.path().join("freezer.state")).unwrap();
+        fs::write(cgroup.path().join("cgroup.freeze"), "0").unwrap();
+        assert!(Freezer::at(cgroup.path()).unwrap().is_unified());
+    }
+}

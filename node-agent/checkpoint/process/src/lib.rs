@@ -15,5 +15,6 @@ pub mod name;
 pub mod netlink;
 pub mod ranges;
 pub mod sys;
+pub mod threads;
 pub mod traced;
 pub mod vmas;

@@ -1,6 +1,13 @@
 //! Parses the lines of `/proc/PID/maps`, which also head the entries of `smaps` (proc_pid_maps(5)).
 
+use std::path::PathBuf;
+
 use crate::ranges::Span;
+
+/// Returns the link to the file that a process has mapped at `span` (proc_pid_map_files(5)).
+pub fn map_files_path(pid: i32, span: Span) -> PathBuf {
+    format!("/proc/{pid}/map_files/{:x}-{:x}", span.start, span.end).into()
+}
 
 /// One memory mapping, such as `55d0-55d2 r-xp 00002000 00:2f 417 /bin/sh`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,14 +1,14 @@
 //! Hands a container's pre-copied memfds to CRIU, and does for them what CRIU does for those that it creates.
 
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::fs::{Gid, Mode, SealFlags, Uid, fchmod, fchown, fcntl_add_seals, ftruncate};
 
 use super::{RestoreError, RestoreSpec};
-use checkpoint_criu::memfds::{MemfdAttributes, inherit_key, make_external};
+use checkpoint_criu::memfds::{MemfdAttributes, inherit_key, make_external, memfd_key};
 use checkpoint_criu::rpc::InheritFd;
-use checkpoint_memory::pages::ReceivedMemfd;
+use checkpoint_memory::pages::{MemfdKind, ReceivedMemfd};
 use checkpoint_process::inject::inject_syscalls;
 use dray_linux::error::OsContext;
 
@@ -22,24 +22,32 @@ pub(super) fn hand_over(
     criu: i32,
     memfds: Vec<ReceivedMemfd>,
 ) -> Result<(Vec<InheritFd>, PendingSeals), RestoreError> {
-    let mut used = make_external(&spec.images, &memfds.iter().map(|memfd| memfd.inode).collect::<Vec<_>>())?;
+    let in_memory = memfds.into_iter().filter(|memfd| matches!(memfd.origin.kind, MemfdKind::Memory { .. }));
+    let (keys, files): (Vec<_>, Vec<_>) = in_memory
+        .map(|ReceivedMemfd { origin, file }| (memfd_key(origin.inode, origin.huge_page_bytes() > 0), file))
+        .unzip();
+    let mut used = make_external(&spec.images, &keys)?;
     let (mut inherited, mut seals) = (Vec::new(), PendingSeals::default());
-    for ReceivedMemfd { inode, file } in memfds {
-        let Some(attributes) = used.remove(&inode) else { continue };
-        set_attributes(&file, attributes, spec).context("set the size and owner of a memfd")?;
+    for (key, file) in keys.into_iter().zip(files) {
+        let Some(attributes) = used.remove(&key) else { continue };
+        set_attributes(file.as_fd(), attributes, spec).context("set the size and owner of a memfd")?;
         let fd = inject_syscalls(criu, |session| {
             let fd = session.install_fd(file.as_fd())?;
             // CRIU's wrapper script may not have called exec yet.
             let arguments = [fd, libc::F_SETFD, 0, 0, 0, 0].map(|number| number.cast_unsigned().into());
             session.syscall(libc::SYS_fcntl, arguments).map(|_| fd)
         });
-        inherited.push(InheritFd { key: inherit_key(inode), fd: fd.map_err(RestoreError::Memfd)? });
+        inherited.push(InheritFd { key: inherit_key(key), fd: fd.map_err(RestoreError::Memfd)? });
         seals.0.push((file, SealFlags::from_bits_retain(attributes.seals)));
     }
     Ok((inherited, seals))
 }
 
-fn set_attributes(file: &OwnedFd, attributes: MemfdAttributes, spec: &RestoreSpec) -> io::Result<()> {
+pub(super) fn set_attributes(
+    file: BorrowedFd<'_>,
+    attributes: MemfdAttributes,
+    spec: &RestoreSpec,
+) -> io::Result<()> {
     let ranges = spec.security_context.as_ref().map_or(&[][..], |security| &security.ids);
     let on_host = |id: u32| {
         let mapped = ranges.iter().find_map(|[first, host, count]| {

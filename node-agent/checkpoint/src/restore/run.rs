@@ -12,7 +12,9 @@ use super::{RestoreError, RestorePhases, RestoredContainer};
 use checkpoint_criu::join::NamespaceJoiner;
 use checkpoint_criu::session::{CriuEvent, CriuNotification, CriuSessionError, HookRefusal, HookResult};
 use checkpoint_criu::{FastCgroupAttach, SharedNamespaces, refusal};
+use checkpoint_fixups::cgroups::CgroupTree;
 use checkpoint_fixups::locks::{self, HeldLock};
+use checkpoint_fixups::sqlite::{self, CachedFileId};
 use checkpoint_fixups::terminals;
 use checkpoint_inspect::spec::RestoreSpec;
 use checkpoint_inspect::validation::AddedRestriction;
@@ -25,6 +27,8 @@ use dray_linux::error::OsContext;
 pub(super) struct RestoreInputs {
     /// The file locks that the container's processes held when they were dumped.
     pub(super) locks: Vec<HeldLock>,
+    pub(super) databases: Vec<CachedFileId>,
+    pub(super) cgroups: CgroupTree,
     pub(super) seals: super::memfds::PendingSeals,
     pub(super) terminals: terminals::TerminalRestorer,
     pub(super) added_restrictions: BTreeSet<AddedRestriction>,
@@ -120,6 +124,7 @@ impl<'a> RestoreRun<'a> {
                 result
             }
             CriuEvent::PostRestore => {
+                self.inputs.cgroups.populate(&self.freezer()?).map_err(|error| refusal(&error))?;
                 self.reacquire_locks()?;
                 std::mem::take(&mut self.inputs.seals)
                     .add()
@@ -139,7 +144,10 @@ impl<'a> RestoreRun<'a> {
                 (self.hook)(notification).and_then(|()| self.freeze()).inspect_err(|_| self.kill_with_criu())
             }
             CriuEvent::PostResume => {
-                let result = self.verify().and_then(|()| (self.hook)(notification));
+                let result = self
+                    .verify()
+                    .and_then(|()| self.update_databases())
+                    .and_then(|()| (self.hook)(notification));
                 let held = self.lap();
                 self.phases.held += held;
                 result.and_then(|()| self.release())
@@ -179,6 +187,12 @@ impl<'a> RestoreRun<'a> {
         expected
             .verify(self.spec, &self.inputs.added_restrictions)
             .map_err(|error| refusal(self.verify_error.insert(error)))
+    }
+
+    /// Changes the container's memory, so it follows the comparison with the source's.
+    fn update_databases(&self) -> HookResult {
+        let updated = sqlite::update(&self.inputs.databases, &self.freezer()?);
+        updated.context("tell SQLite the new numbers of its files").map_err(|error| refusal(&error))
     }
 
     fn release(&mut self) -> HookResult {
@@ -221,8 +235,10 @@ impl<'a> RestoreRun<'a> {
     /// Places the restored init in the container's cgroups. It has no children yet, so those that CRIU
     /// creates later inherit the cgroups.
     fn enter_cgroups(&mut self) -> HookResult {
-        let init = self.init()?;
+        let (init, freezer, tree) = (self.init()?, self.freezer()?, &self.inputs.cgroups);
+        tree.create(&freezer).map_err(|error| refusal(&error))?;
         let entered = self.spec.cgroups.iter().try_for_each(|dir| {
+            let dir = &if dir == freezer.dir() { dir.join(tree.of_init()) } else { dir.clone() };
             fs::write(dir.join("cgroup.procs"), init.to_string())
                 .path_context("move the restored init to cgroup", dir)
         });

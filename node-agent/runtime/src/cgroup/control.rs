@@ -1,7 +1,7 @@
 //! Creates, joins, freezes, kills and removes cgroups.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, ErrorKind, Read};
+use std::io::Read;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -12,6 +12,7 @@ use nix::unistd::Pid;
 use thiserror::Error;
 
 use super::{Cgroup, CgroupVersion, Controller, Hierarchy};
+use dray_linux::cgroup::{self, is_gone};
 use dray_linux::error::{OsContext, OsError};
 
 /// Timeout for the kernel to freeze a cgroup, or to release one that is being removed.
@@ -27,6 +28,8 @@ pub enum CgroupError {
     Os(#[from] OsError),
     #[error("cgroup controller {controller:?} is not available on this node")]
     Missing { controller: Controller },
+    #[error("`systemd: true` needs cgroup v2, which is not mounted on this node")]
+    NoV2,
     /// Current memory usage exceeds the requested limit.
     #[error("the container uses {used_mib} MiB of memory, more than the new limit of {wanted_mib} MiB")]
     InUse { used_mib: u64, wanted_mib: u64 },
@@ -112,8 +115,14 @@ impl Cgroup {
     pub fn pids(&self) -> Result<Vec<i32>, CgroupError> {
         let mut pids: Vec<i32> = Vec::new();
         for dir in self.dirs() {
-            let text = read_existing(&dir.join("cgroup.procs"))?;
-            pids.extend(text.lines().filter_map(|line| line.parse::<i32>().ok()));
+            let found = cgroup::processes(dir)
+                .or_else(|cause| if is_gone(&cause) { Ok(Vec::new()) } else { Err(cause) });
+            pids.extend(
+                found
+                    .path_context("list the processes of cgroup", dir)?
+                    .into_iter()
+                    .flat_map(|(_, pids)| pids),
+            );
         }
         pids.sort_unstable();
         pids.dedup();
@@ -127,7 +136,7 @@ impl Cgroup {
     pub fn remove(&self) -> Result<(), CgroupError> {
         let deadline = Instant::now() + CGROUP_TIMEOUT;
         for dir in self.dirs() {
-            while let Err(cause) = remove_tree(dir) {
+            while let Err(cause) = cgroup::remove(dir) {
                 if Instant::now() > deadline {
                     return Err(OsError::new(format!("remove cgroup {}", dir.display()), cause).into());
                 }
@@ -221,26 +230,4 @@ pub(super) fn read_existing(path: &Path) -> Result<String, CgroupError> {
         Err(cause) if is_gone(&cause) => Ok(String::new()),
         read => Ok(read.map(|_| text).path_context("read", path)?),
     }
-}
-
-/// Whether the error means the cgroup no longer exists. The kernel returns `ENODEV` if it was removed while
-/// the file was open or being opened.
-fn is_gone(cause: &io::Error) -> bool {
-    cause.kind() == ErrorKind::NotFound || cause.raw_os_error() == Some(libc::ENODEV)
-}
-
-/// Removes a cgroup directory and its child cgroups. The kernel removes the control files.
-fn remove_tree(dir: &Path) -> io::Result<()> {
-    match fs::remove_dir(dir) {
-        Err(cause) if cause.kind() == ErrorKind::NotFound => return Ok(()),
-        Ok(()) => return Ok(()),
-        Err(_has_children_or_processes) => {}
-    }
-    for entry in fs::read_dir(dir)? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            remove_tree(&entry.path())?;
-        }
-    }
-    fs::remove_dir(dir)
 }

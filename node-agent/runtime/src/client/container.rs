@@ -147,7 +147,7 @@ impl Container {
     /// [`crate::ShimEvent::PagesLoaded`] reports completion.
     pub fn restore_with(&self, mut memory: SealedStore) -> Result<ShimState, RequestError> {
         let (memfds, files): (_, Vec<_>) =
-            memory.memfds.drain(..).map(|memfd| (memfd.inode, memfd.file)).unzip();
+            memory.memfds.drain(..).map(|memfd| (memfd.origin, memfd.file)).unzip();
         let fds = memory.into_fds();
         let fds: Vec<BorrowedFd<'_>> = fds.iter().chain(&files).map(AsFd::as_fd).collect();
         self.request_with(&ShimRequest::Restore { memfds }, &fds)

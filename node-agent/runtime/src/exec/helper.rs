@@ -94,7 +94,8 @@ fn start(job: &ExecJob, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Runnin
     }
     let freezer = bundle.cgroup.freezer_dir().and_then(|dir| Freezer::at(dir).ok());
     let _exec_lock = freezer.as_ref().map(Freezer::lock_for_exec).transpose().map_err(|_| frozen())?;
-    let joiner = bundle.cgroup.open_joiner().map_err(refused)?;
+    let joiner =
+        bundle.cgroup.subgroup_of(init.pid()).and_then(|cgroup| cgroup.open_joiner()).map_err(refused)?;
     // Affects only children forked from now on. The child joins the other namespaces itself.
     setns(init.as_fd(), CloneFlags::CLONE_NEWPID).context("enter the container's PID namespace")?;
     let (command, master) = Launcher { bundle, init, request: &job.request, pipes }.spawn(joiner, control)?;

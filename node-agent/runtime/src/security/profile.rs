@@ -15,8 +15,8 @@
 //! its fallback, `clone`, are checked.
 //!
 //! Features whose state a migration would silently lose also fail with `ENOSYS`: Landlock, `mseal`,
-//! protection keys, dnotify, and [`BLOCKED_PRCTL_OPTIONS`]. An application that requests such a sandbox must
-//! learn that it has none. So does `rseq`, unless the workload asks [`with_rseq`] for it.
+//! protection keys, dnotify, and (with `EINVAL`) [`BLOCKED_PRCTL_OPTIONS`]. An application that requests such a
+//! sandbox must learn that it has none. So does `rseq`, unless the workload asks [`with_rseq`] for it.
 //!
 //! `ptrace` and `process_vm_*` are allowed, because inside a user namespace they reach only the container's
 //! own processes.
@@ -113,6 +113,10 @@ pub fn default_seccomp() -> LinuxSeccomp {
         allow(vec!["prctl".into()], none_of(&BLOCKED_PRCTL_OPTIONS)),
         allow(vec!["fcntl".into()], vec![no_dnotify]),
     ];
+    // systemd takes only `EINVAL` to mean that the kernel lacks an option, and otherwise refuses to start a service.
+    syscalls.extend(BLOCKED_PRCTL_OPTIONS.map(|option| {
+        fail(libc::EINVAL, vec!["prctl".into()], vec![arg(0, LinuxSeccompOperator::ScmpCmpEq, option, None)])
+    }));
     syscalls.extend(only_values("socket", &ALLOWED_SOCKET_FAMILIES));
     syscalls.extend(only_values("socketpair", &ALLOWED_SOCKET_FAMILIES));
     syscalls.extend(only_values("personality", &PERSONALITIES));
@@ -129,6 +133,14 @@ pub fn default_seccomp() -> LinuxSeccomp {
 pub(crate) fn with_rseq(mut profile: LinuxSeccomp) -> LinuxSeccomp {
     let rseq = allow(vec!["rseq".into()], Vec::new());
     profile.set_syscalls(Some(profile.syscalls().iter().flatten().cloned().chain([rseq]).collect()));
+    profile
+}
+
+/// Makes pidfd_open(2) fail. systemd identifies a process by its pidfd's inode number, which a migration changes, and
+/// would then ignore its services' watchdog messages. It falls back to PIDs, but only if it seems to be out of files.
+pub(crate) fn without_pidfds(mut profile: LinuxSeccomp) -> LinuxSeccomp {
+    let rule = fail(libc::ENFILE, vec!["pidfd_open".into()], Vec::new());
+    profile.set_syscalls(Some(profile.syscalls().iter().flatten().cloned().chain([rule]).collect()));
     profile
 }
 
@@ -164,9 +176,13 @@ fn allow(names: Vec<String>, conditions: Vec<LinuxSeccompArg>) -> LinuxSyscall {
 
 /// Builds a rule that fails the syscalls with `EPERM` when all conditions hold.
 fn forbid(names: Vec<String>, conditions: Vec<LinuxSeccompArg>) -> LinuxSyscall {
+    fail(libc::EPERM, names, conditions)
+}
+
+fn fail(errno: i32, names: Vec<String>, conditions: Vec<LinuxSeccompArg>) -> LinuxSyscall {
     let mut rule = allow(names, conditions);
     rule.set_action(LinuxSeccompAction::ScmpActErrno);
-    rule.set_errno_ret(Some(libc::EPERM.unsigned_abs()));
+    rule.set_errno_ret(Some(errno.unsigned_abs()));
     rule
 }
 

@@ -44,6 +44,9 @@ pub(super) struct StartGate(Channel);
 /// Creates the container's cgroup and applies its limits.
 pub(super) fn prepare_cgroup(bundle: &Bundle) -> Result<(), CgroupError> {
     bundle.cgroup.ensure()?;
+    if bundle.delegates_cgroup() {
+        bundle.cgroup.delegate(bundle.root_id())?;
+    }
     let resources = bundle.spec.linux().as_ref().and_then(|linux| linux.resources().as_ref());
     resources.map_or(Ok(()), |resources| bundle.cgroup.apply_limits(&CgroupLimits::from(resources)))
 }

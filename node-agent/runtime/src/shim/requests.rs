@@ -71,7 +71,7 @@ impl Shim {
             ShimRequest::Resume => self.resume().map_err(refused),
             ShimRequest::FlushOutput => self.flush_output(),
             ShimRequest::Lease { until_ms } => self.set_lease(until_ms),
-            ShimRequest::Restore { memfds } => self.start_restore(fds, &memfds),
+            ShimRequest::Restore { memfds } => self.start_restore(fds, memfds),
             ShimRequest::Attach => Err(no_process("attach")),
             ShimRequest::SupplyPages => Err(no_process("supply pages")),
             ShimRequest::HookReply { hook, proceed } => self.on_hook_reply(hook, proceed),

@@ -14,7 +14,7 @@ use std::time::Instant;
 use std::{fs, io};
 
 use container_checkpoint::criu::{CriuEvent, CriuNotification, HookRefusal, HookResult};
-use container_checkpoint::pages::ReceivedMemfd;
+use container_checkpoint::pages::{MemfdOrigin, ReceivedMemfd};
 use container_checkpoint::restore::{PreparedRestore, prepare, set_parent_death_signal};
 use container_checkpoint::verify::has_contents;
 use rustix::fs::CWD;
@@ -71,7 +71,11 @@ impl Shim {
 
     /// Enters [`ContainerPhase::Restoring`]. The shim's event loop runs the CRIU restore after replying to
     /// this request.
-    pub(super) fn start_restore(&mut self, mut memory: Vec<OwnedFd>, memfds: &[u64]) -> Result<(), Refusal> {
+    pub(super) fn start_restore(
+        &mut self,
+        mut memory: Vec<OwnedFd>,
+        memfds: Vec<MemfdOrigin>,
+    ) -> Result<(), Refusal> {
         self.require_phase("restore", ContainerPhase::Prepared)?;
         self.resume_output().map_err(refused)?;
         if let Some((main, restore)) = self.find_main().map_err(refused)?.zip(self.prepared.as_mut()) {
@@ -80,7 +84,7 @@ impl Shim {
         let files = memory.split_off(memory.len().saturating_sub(memfds.len()));
         if let Some(restore) = &mut self.prepared {
             restore.criu.set_memfds(
-                memfds.iter().zip(files).map(|(&inode, file)| ReceivedMemfd { inode, file }).collect(),
+                memfds.into_iter().zip(files).map(|(origin, file)| ReceivedMemfd { origin, file }).collect(),
             );
         }
         self.paging.set_store(memory).map_err(refused)?;

@@ -236,7 +236,14 @@ macro_rules! texts {
         }
     )+};
 }
-texts!(CpuMillis, MemoryBytes, selector::Selector, FloatingIpRequest, dray_model::Ipv4Net);
+texts!(
+    dray_model::CpuBaseline,
+    CpuMillis,
+    MemoryBytes,
+    selector::Selector,
+    FloatingIpRequest,
+    dray_model::Ipv4Net
+);
 
 macro_rules! text_items {
     ($($type:ty),+) => {$(

@@ -36,6 +36,7 @@ impl Message for Template {
             tolerations: wire.tolerations.into_iter().collect(),
             counted_resources: wire.counted_resources,
             share_process_namespace: wire.share_process_namespace,
+            cpu_baseline: at.read("cpu_baseline", wire.cpu_baseline),
         })
     }
 
@@ -53,6 +54,7 @@ impl Message for Template {
             tolerations: self.tolerations.into_field(),
             counted_resources: self.counted_resources,
             share_process_namespace: self.share_process_namespace,
+            cpu_baseline: self.cpu_baseline.into_field(),
         }
     }
 }

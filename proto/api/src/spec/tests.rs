@@ -69,6 +69,7 @@ fn container() -> spec::Container {
         ],
         is_init: true,
         init: true,
+        systemd: true,
         depends_on: vec!["proxy".into()],
         stdin: true,
         tty: true,
@@ -147,6 +148,7 @@ fn full() -> spec::WorkloadSpec {
             termination_grace_period: Duration::from_secs(5),
             node_selector: Labels::from([("zone".into(), "a".into())]),
             share_process_namespace: true,
+            cpu_baseline: Some(dray_model::CpuBaseline::V3),
             affinity: serde_saphyr::from_str("{nodes: [{prefer: 'a in (b,c)'}], with: [a], awayFrom: [b]}")
                 .unwrap(),
             topology_spread: vec![TopologySpread { key: "zone".into(), strict: true }],

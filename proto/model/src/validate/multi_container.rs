@@ -29,6 +29,14 @@ pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) 
         }
         let problem = format!("must be at most {CONTAINER_NAME_MAX} characters in a multi-container task");
         found.check(container.name.len() <= CONTAINER_NAME_MAX, "name", problem);
+        let problem = "can't be set with `shareProcessNamespace`: systemd needs a PID namespace of its own";
+        found.check(!(container.systemd && template.share_process_namespace), "systemd", problem);
+        let problem = "can't be set with a `cpuBaseline`, which systemd doesn't pass on to its services";
+        found.check(
+            !container.systemd || crate::is_default(&template.cpu_baseline.unwrap_or_default()),
+            "systemd",
+            problem,
+        );
         if container.is_init {
             check_init(found, container);
         }

@@ -45,6 +45,11 @@ pub(super) fn check_sandbox(found: &mut Violations<'_>, container: &Container) {
         found.check_range("ulimits.nofile", count, OPEN_FILES);
     }
     check_size(found, "shmSize", container.shm_size);
+    found.check(
+        !(container.systemd && container.init),
+        "init",
+        "can't be set with `systemd`, which must be PID 1",
+    );
     check_io(found, container);
     check_tmpfs(found, container);
     check_capabilities(&mut found.within("securityContext.capabilities"), &container.security_context);
@@ -136,6 +141,7 @@ mod tests {
             ),
             (json!({"ulimits": {"nofile": 3}}), ".ulimits.nofile: 3 is out of range"),
             (json!({"shmSize": "1Ki"}), ".shmSize"),
+            (json!({"systemd": true, "init": true}), ".init: can't be set with `systemd`"),
             (json!({"ioLimits": {"writeBps": 0}}), ".ioLimits.writeBps: is too low"),
             (json!({"ioLimits": {"readIops": 1}}), ".ioLimits.readIops: is too low"),
             (json!({"ioLimits": {"readIops": 100}}), ".ioLimits: applies only to volumes"),

@@ -117,10 +117,11 @@ pub(crate) fn migration_constraints<'a>(
     let policy = policy(state, request)?;
     let source = check_task(state, task, &policy)?;
     let template = state.template(&id.workload, task.revision).ok_or_else(unknown)?;
-    let restore = RestoreRequirements {
+    let mut restore = RestoreRequirements {
         source: source.info.capabilities.clone(),
         precopy: matches!(policy.mode, MigrationMode::PreCopy | MigrationMode::PostCopy),
     };
+    restore.source.cpu_features.limit_to(template.cpu_baseline);
     let needs = TaskRequirements::to_migrate(state, task, template, restore);
     let mut constraints = Constraints::new(snapshot, &id.workload, needs);
     constraints.demand = snapshot.demand(task);

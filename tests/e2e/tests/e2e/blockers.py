@@ -118,8 +118,68 @@ def closed_sender():
 
 
 def database(path="/tmp/rows.db"):
-    kept.append(sqlite3.connect(path))
-    kept[-1].execute("create table rows(number)")
+    """Open for writing, but not through SQLite."""
+    database = sqlite3.connect(path)
+    database.execute("create table rows(number)"), database.close()
+    kept.append(open(path, "r+b"))
+
+
+def databases():
+    """SQLite keeps writing, and a connection from after a migration still waits for one from before it."""
+    connect = lambda path: sqlite3.connect(path, timeout=0, isolation_level=None)
+    old = {path: connect(path) for path in ("/tmp/journal.db", "/tmp/wal.db", "/dev/shm/wal.db", "/data/journal.db", "/data/wal.db")}
+    for path, database in old.items():
+        database.executescript(f"pragma synchronous = off; pragma journal_mode = {'wal' if 'wal' in path else 'delete'}; create table rows(number)")
+    # The same numbers as the application's own data, which must stay.
+    numbers = [list(os.stat(path)[1:3][::-1]) for path in old]
+    copies, empty = [(ctypes.c_uint64 * 2)(*pair) for pair in numbers], connect("/tmp/empty.db")
+    for count in itertools.count():
+        for path, database in old.items():
+            database.execute("begin immediate").execute("insert into rows values (?)", [count])
+            new = connect(path)
+            try:
+                new.execute("begin immediate")
+                raise AssertionError(f"two writers in {path}")
+            except sqlite3.OperationalError as error:
+                assert "locked" in str(error), error
+            database.execute("commit")
+            assert new.execute("select count(*) from rows").fetchone() == (count + 1,)
+            new.close()
+        if os.path.exists("/tmp/fill"):
+            empty.execute("create table if not exists rows(number)").execute("insert into rows values (1)")
+        assert [list(copy) for copy in copies] == numbers
+        yield
+
+
+def cgroups():
+    """Manages a cgroup subtree as systemd does, and can't lift its own limits. Freezes a cgroup while /tmp/freeze exists."""
+    def write(name, value):
+        with open(f"/sys/fs/cgroup/{name}", "w") as file:
+            file.write(str(value))
+    read = lambda path: open(path).read().strip()
+    os.mkdir("/sys/fs/cgroup/init"), os.makedirs("/sys/fs/cgroup/user/unit"), os.mkdir("/sys/fs/cgroup/idle")
+    worker = child(lambda: time.sleep(9999))
+    write("init/cgroup.procs", 1), write("user/unit/cgroup.procs", worker), write("user/cgroup.max.depth", 3)
+    controllers = read("/sys/fs/cgroup/cgroup.controllers")
+    write("cgroup.subtree_control", " ".join("+" + name for name in controllers.split()))
+    os.chown("/sys/fs/cgroup/user/cgroup.procs", 7, 8), os.setxattr("/sys/fs/cgroup/user", "user.id", b"\0x")
+    events, watches = open("/sys/fs/cgroup/idle/cgroup.events"), libc.inotify_init1(os.O_NONBLOCK)
+    libc.inotify_add_watch(watches, b"/sys/fs/cgroup/idle/cgroup.events", 2)
+    pressure = select.poll()
+    if os.path.exists("/sys/fs/cgroup/init/memory.pressure"):
+        kept.append(os.open("/sys/fs/cgroup/init/memory.pressure", os.O_RDWR))
+        os.write(kept[-1], b"some 200000 2000000\0"), pressure.register(kept[-1], select.POLLERR)
+    while True:
+        assert not pressure.poll(0)
+        if os.path.exists("/tmp/hide"):
+            os.chdir("/sys/fs/cgroup"), os.mkdir("x" * 4090), os.remove("/tmp/hide")
+        assert [read(f"/proc/{pid}/cgroup").split("::")[-1] for pid in (1, worker)] == ["/init", "/user/unit"]
+        assert [read(f"/sys/fs/cgroup/{name}") for name in ("user/cgroup.max.depth", "cgroup.subtree_control")] == ["3", controllers]
+        assert os.stat("/sys/fs/cgroup/user/cgroup.procs")[4:6] == (7, 8) and os.getxattr("/sys/fs/cgroup/user", "user.id") == b"\0x"
+        assert not any(os.access(f"/sys/fs/cgroup/{name}", os.W_OK) for name in ("cgroup.freeze", "cgroup.max.descendants", "memory.max"))
+        assert os.pread(events.fileno(), 11, 0) == b"populated 0"
+        write("idle/cgroup.freeze", int(os.path.exists("/tmp/freeze")))
+        yield
 
 
 def packet_pipe():
@@ -255,6 +315,12 @@ def exited_main_thread():
     child(lambda: threading.Thread(target=time.sleep, args=[9999]).start() or libc.syscall(60, 0))
 
 
+def executable_open_as_path():
+    """As systemd has its executor."""
+    kept.append(os.open("/bin/busybox", os.O_PATH))
+    os.posix_spawn("/bin/sleep", ["sleep", "9999"], {})
+
+
 def replaced_link():
     os.remove("/dev/stdout"), os.symlink("/proc/1/fd/1", "/dev/stdout")
 
@@ -302,12 +368,48 @@ def socket_behind_users_link():
     socket_behind_link(1000)
 
 
-def late_ghost():
-    while not os.path.exists("/tmp/ghost"):
+def late_pipe():
+    while not os.path.exists("/tmp/pipe"):
         yield
-    fd = os.open("/tmp/ghost", os.O_RDWR)
-    os.remove("/tmp/ghost")
-    os.posix_fallocate(fd, 0, 257 << 20)
+    packet_pipe()
+
+
+def deleted_files():
+    """Large deleted files in the writable layer and in a tmpfs, each open twice and partly mapped."""
+    PAGE, PAGES, files = 4096, 2048, []
+    for path in "/tmp/deleted", "/dev/shm/deleted":
+        fd, second = os.open(path, os.O_RDWR | os.O_CREAT, 0o640), os.open(path, os.O_RDONLY)
+        os.remove(path), os.fchown(fd, 7, 8), os.write(fd, b"\1" * PAGES * PAGE), os.ftruncate(fd, PAGES * PAGE + 5)
+        files.append((path, fd, second, mmap.mmap(fd, 1024 * PAGE)))
+    versions, before = [1] * PAGES, [os.listdir(path) for path in ("/", "/dev/shm")]
+    for step in itertools.count(1):
+        for page in range(step % 97, PAGES, 97):
+            versions[page], at, data = step % 7, page * PAGE, bytes([step % 7]) * PAGE
+            for _, fd, _, window in files:
+                os.pwrite(fd, data, at) if page >= 1024 else window.__setitem__(slice(at, at + PAGE), data)
+        expected = b"".join(bytes([version]) * PAGE for version in versions) + bytes(5)
+        for path, fd, second, _ in files:
+            stat = os.stat(fd)
+            assert os.pread(second, 1 << 25, 0) == expected and os.readlink(f"/proc/self/fd/{fd}") == path + " (deleted)"
+            assert (stat.st_mode, stat.st_nlink, stat.st_uid, stat.st_gid) == (0o100640, 0, 7, 8)
+        assert [sorted(os.listdir(path)) for path in ("/", "/dev/shm")] == list(map(sorted, before))
+        yield
+
+
+def huge_pages():
+    """Shared, private and memfd huge pages, of which some stay untouched."""
+    SIZE, MAP_HUGETLB, fd = 16 << 20, 0x40000, os.memfd_create("huge", os.MFD_HUGETLB)
+    os.ftruncate(fd, SIZE)
+    areas = [mmap.mmap(-1, SIZE, flags=kind | MAP_HUGETLB) for kind in (mmap.MAP_SHARED, mmap.MAP_PRIVATE)] + [mmap.mmap(fd, SIZE)]
+    expected = bytearray(b"\1" * (12 << 20))
+    for area in areas:
+        area[:len(expected)] = expected
+    for step in itertools.count(1):
+        for at in range(step % 97 * 4096, len(expected), 97 * 4096):
+            for area in areas + [expected]:
+                area[at:at + 4096] = bytes([step % 7]) * 4096
+        assert all(area[:len(expected)] == expected for area in areas)
+        yield
 
 
 def memfds():
@@ -365,8 +467,8 @@ def queue_until_closed():
     os.close(queue), libc.mq_unlink(b"/queue")
 
 
-def changed_root():
-    os.chroot("/tmp")
+def deleted_root():
+    os.chdir("/tmp"), os.mkdir("jail"), os.chroot("jail"), os.rmdir("jail")
 
 
 checks = [globals()[name]() or iter(()) for name in sys.argv[1:]]

@@ -55,6 +55,7 @@ fn verification_accepts_common_applications() -> Result<()> {
             "socket_behind_link",
             "unused_fifo",
             "open_namespaces",
+            "executable_open_as_path",
         ];
         let task = &start(cluster, "usual", &cases)?;
         for _there_and_back in 0..2 {
@@ -62,6 +63,45 @@ fn verification_accepts_common_applications() -> Result<()> {
             wait_for_self_checks(cluster, task)?;
         }
         Ok(())
+    })
+}
+
+#[test]
+fn sqlite_keeps_writing_and_locking_wherever_its_files_are() -> Result<()> {
+    with_cluster("sqlite", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        let task = &start(cluster, "sqlite", &["databases"])?;
+        for flags in [["--verify", "contents"], ["--mode", "postcopy"], ["--mode", "stopcopy"]] {
+            let name = cluster.migrate_with(task, &source_and_target(cluster, task)?.1, &flags)?;
+            let ended = cluster.wait_for_migration(&name)?;
+            ensure!(ended.phase == "cleaned", "{flags:?}: {ended:?}");
+            touch(cluster, task, "fill").with_context(|| format!("after {flags:?}"))?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn delegated_cgroups_migrate_unless_frozen() -> Result<()> {
+    with_cluster("cgroups", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        let task = &start(cluster, "cgroups", &["cgroups"])?;
+        for _there_and_back in 0..2 {
+            cluster.migrate_and_wait(task, &source_and_target(cluster, task)?.1)?;
+            wait_for_self_checks(cluster, task)?;
+        }
+        ensure!(
+            cluster.ctl(&["exec", task, "--", "cat", "/proc/self/cgroup"])?.contains("0::/init"),
+            "exec's cgroup"
+        );
+        touch(cluster, task, "freeze")?;
+        let ended =
+            cluster.wait_for_migration(&cluster.migrate(task, &source_and_target(cluster, task)?.1)?)?;
+        ensure!(ended.failure.contains("has set /sys/fs/cgroup/idle/cgroup.freeze"), "{ended:?}");
+        // The audit finds a cgroup that couldn't be removed.
+        touch(cluster, task, "hide")?;
+        cluster.ctl(&["delete", "workload", "cgroups"])?;
+        cluster.audit()
     })
 }
 
@@ -81,7 +121,7 @@ fn inotify_watches_in_a_busy_volume_migrate() -> Result<()> {
 fn large_shared_memory_is_precopied_and_counts_against_the_limit() -> Result<()> {
     with_cluster("memfds", TWO_NODES, |cluster| {
         cluster.import("python")?;
-        let task = &start(cluster, "memfds", &["memfds"])?;
+        let task = &start(cluster, "memfds", &["memfds", "deleted_files"])?;
         for flags in
             [["--verify", "contents"], ["--mode", "postcopy"], ["--mode", "stopcopy"], ["--mode", "auto"]]
         {
@@ -97,6 +137,30 @@ fn large_shared_memory_is_precopied_and_counts_against_the_limit() -> Result<()>
         }
         Ok(())
     })
+}
+
+#[test]
+#[ignore = "changes the machine's number of huge pages; part of `make campaigns`"]
+fn campaign_huge_pages_are_precopied() -> Result<()> {
+    const POOL: &str = "/proc/sys/vm/nr_hugepages";
+    let before = std::fs::read_to_string(POOL)?;
+    std::fs::write(POOL, (before.trim().parse::<u32>()? + 80).to_string())?;
+    let result = with_cluster("huge", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        let task = &start(cluster, "huge", &["huge_pages"])?;
+        for flags in
+            [["--verify", "contents"], ["--mode", "postcopy"], ["--mode", "stopcopy"], ["--mode", "auto"]]
+        {
+            let name = cluster.migrate_with(task, &source_and_target(cluster, task)?.1, &flags)?;
+            let ended = cluster.wait_for_migration(&name)?;
+            ensure!(ended.phase == "cleaned", "{flags:?}: {ended:?}");
+            ensure!(ended.sent.checkpoint < 4 << 20 || flags[1] == "stopcopy", "{flags:?}: {ended:?}");
+            wait_for_self_checks(cluster, task).with_context(|| format!("after {flags:?}"))?;
+        }
+        Ok(())
+    });
+    std::fs::write(POOL, before)?;
+    result
 }
 
 #[test]
@@ -210,16 +274,16 @@ fn blockers_are_reported_before_freeze() -> Result<()> {
         check_dry_run_reports(
             cluster,
             "jail",
-            &[("changed_root", "has changed its root directory to /tmp")],
+            &[("deleted_root", "has changed its root directory to /tmp/jail (deleted)")],
         )?;
         check_dry_run_reports(cluster, "headless", &[("exited_main_thread", "its main thread exited")])?;
-        let task = &start(cluster, "late", &["late_ghost"])?;
+        let task = &start(cluster, "late", &["late_pipe"])?;
         let mut exec = check_late_blocker(cluster, task, "from outside the container (exec)", || {
             spawn_exec(cluster, task)
         })?;
         touch(cluster, task, "end")?;
         ensure!(exec.wait()?.success(), "the exec command didn't survive the aborted migration");
-        check_late_blocker(cluster, task, "the deleted file /tmp/ghost", || touch(cluster, task, "ghost"))
+        check_late_blocker(cluster, task, "a pipe created with O_DIRECT", || touch(cluster, task, "pipe"))
     })
 }
 
@@ -285,6 +349,7 @@ fn start(cluster: &Cluster, name: &str, cases: &[&str]) -> Result<String> {
     let container = json!({
         "name": "main", "image": "python:3.11", "user": "0",
         "command": ["/usr/bin/python3", "-c", include_str!("blockers.py")], "args": cases,
+        "systemd": cases.contains(&"cgroups"),
         "volumes": [{"name": "data", "mountPath": "/data", "size": "16Mi"}],
     });
     let spec = json!({

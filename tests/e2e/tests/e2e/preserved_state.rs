@@ -1,7 +1,6 @@
 //! Migration preserves a container's memory, files, sockets and connections.
 
 use crate::THREE_NODES;
-use crate::migration::expect_phase;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::load::{BACKLOG_PORT, LoadClient, TCP_ECHO_PORT, UDP_ECHO_PORT};
@@ -231,27 +230,32 @@ fn other_node(cluster: &Cluster, task: &str, avoid: &str) -> Result<String> {
     others.into_iter().next().context("no second node")
 }
 
-/// A container's init can chroot and so control what `/dev/shm` resolves to. Migration must abort instead of
-/// copying host files. (The task has no files open outside its new root.)
+/// A container's init can chroot, and so control what `/dev/shm` resolves to. A migration must copy the real one, and
+/// not the host's files. CRIU must not open the FIFO.
 #[test]
-fn chrooted_task_cannot_leak_host_files() -> Result<()> {
+fn chrooted_task_migrates_and_stays_chrooted() -> Result<()> {
     with_cluster("changed-root", THREE_NODES, |cluster| {
         cluster.import("busybox")?;
-        let script = "mkdir -p /jail/dev && cp /bin/busybox /jail && ln -s /etc /jail/dev/shm && \
-            exec chroot /jail /busybox sh -c 'echo inside; while /busybox sleep 1; do :; done' <&-";
+        let script = "mkdir -p /jail/dev /jail/proc/1 && mkfifo /jail/proc/1/cgroup && cp /bin/busybox /jail && ln -s /etc /jail/dev/shm && echo own >/dev/shm/own && \
+            exec chroot /jail /busybox sh -c 'while /busybox sleep 0.1; do echo /*; done'";
         cluster.apply(&shell("jailed", 1, script))?;
-        let [_, away, _] = pick_nodes(cluster, "jailed-0")?;
-        wait::until("the task to chroot", WAIT_TIMEOUT, || {
-            Ok(cluster.ctl(&["logs", "jailed-0"])?.contains("inside").then_some(()))
-        })?;
-        let migration = cluster.wait_for_migration(&cluster.migrate("jailed-0", &away)?)?;
-        expect_phase(&migration, "aborted")?;
+        let logs = || cluster.ctl(&["logs", "jailed-0"]);
+        let wait_for_lines = |lines| {
+            wait::until("the task to list its root", WAIT_TIMEOUT, || {
+                Ok((logs()?.lines().count() > lines).then_some(()))
+            })
+        };
+        for _there_and_back in 0..2 {
+            let [_, away, _] = pick_nodes(cluster, "jailed-0")?;
+            wait_for_lines(0)?;
+            cluster.migrate_and_wait("jailed-0", &away)?;
+            wait_for_lines(logs()?.lines().count())?;
+        }
+        ensure!(logs()?.lines().all(|line| line == "/busybox /dev /proc"), "{}", logs()?);
         ensure!(
-            migration.failure.contains("has changed its root directory to /jail"),
-            "{}",
-            migration.failure
+            cluster.ctl(&["exec", "jailed-0", "--", "ls", "/dev/shm"])? == "own\n",
+            "wrong files in /dev/shm"
         );
-        ensure!(cluster.wait_running("jailed-0")?.restarts == 0, "the task was restarted");
         cluster.audit()
     })
 }

@@ -108,6 +108,7 @@ const POSTGRES: AppSpec<'_> = AppSpec {
     client: "postgres",
     budget: "",
     volume: "/data",
+    ..DEFAULT_APP
 };
 
 #[test]

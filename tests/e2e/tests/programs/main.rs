@@ -8,8 +8,9 @@ mod databases;
 mod kernel_objects;
 mod servers;
 mod shells;
+mod system;
 
 /// Returns a shell command that runs a Python program with the application's address as its argument.
 fn python(program: &str, ip: std::net::Ipv4Addr) -> String {
-    format!("python - {ip} <<'END'\n{program}END")
+    format!("python3 - {ip} <<'END'\n{program}END")
 }

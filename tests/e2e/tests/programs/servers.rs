@@ -152,24 +152,69 @@ fn caddy_with_keep_alive() -> Result<()> {
     )
 }
 
-/// IPython keeps an SQLite database in its home directory, which must be a volume.
+/// IPython keeps an SQLite database in the writable layer.
 #[test]
 fn jupyter_in_mid_computation() -> Result<()> {
     let command = &["jupyter", "server", "--ip=0.0.0.0", "--IdentityProvider.token=secret"];
-    let jupyter = AppSpec {
-        name: "jupyter",
-        image: "jupyter",
-        command,
-        client: "jupyter",
-        volume: "/data",
-        ..DEFAULT_APP
-    };
+    let jupyter = AppSpec { name: "jupyter", image: "jupyter", command, client: "jupyter", ..DEFAULT_APP };
     with_app(jupyter, |stage| {
         let ip = stage.ip()?;
         stage.run_until_ok(&format!("wget -q -O /dev/null http://{ip}:8888/api"))?;
         println!("{}", stage.migrate_under_load(&python(include_str!("served/notebook.py"), ip))?);
         Ok(())
     })
+}
+
+/// Chromium keeps a dozen SQLite databases in its profile. It listens only on loopback, so `nc` forwards the port.
+#[test]
+fn chromium_with_a_running_page() -> Result<()> {
+    let script = "nc -ll -p 9000 -e nc 127.0.0.1 9222 & \
+        exec chromium --headless --no-sandbox --disable-gpu --remote-debugging-port=9222 --user-data-dir=/data/profile";
+    let command = &["sh", "-c", script];
+    let chromium = AppSpec {
+        name: "chromium",
+        image: "chromium",
+        command,
+        memory: "1Gi",
+        client: "chromium",
+        budget: "1s",
+        ..DEFAULT_APP
+    };
+    with_app(chromium, |stage| {
+        let ip = stage.ip()?;
+        stage.run_until_ok(&format!("wget -q -O /dev/null http://{ip}:9000/json"))?;
+        println!("{}", stage.migrate_under_load(&python(include_str!("served/browser.py"), ip))?);
+        let is_stored = "grep -q after-migrations /data/profile/Default/Cookies";
+        stage.run_in_app(&format!("timeout 90 sh -c 'until {is_stored}; do sleep 1; done'")).map(drop)
+    })
+}
+
+/// HAProxy is the first process, and has changed its root directory. Its counter is in memory.
+#[test]
+fn haproxy_in_a_chroot() -> Result<()> {
+    let script = "printf '%s\\n' global 'chroot /var/lib/haproxy' 'user haproxy' 'maxconn 200' 'stats socket /tmp/admin' \
+        'frontend web' 'mode http' 'timeout client 1m' 'bind :8080' 'stick-table type integer size 1 store http_req_cnt' \
+        'http-request track-sc0 int(1)' 'http-request return content-type text/plain lf-string %[sc0_http_req_cnt]' \
+        >/tmp/haproxy.cfg; exec haproxy -f /tmp/haproxy.cfg";
+    let command = &["sh", "-c", script];
+    with_app(
+        AppSpec { name: "haproxy", image: "haproxy", command, client: "python", ..DEFAULT_APP },
+        |stage| {
+            let ip = stage.ip()?;
+            stage.run_until_ok(&format!("wget -q -O /dev/null http://{ip}:8080"))?;
+            let client = "import http.client, itertools, os, sys
+web = http.client.HTTPConnection(sys.argv[1], 8080)
+web.connect()
+web.auto_open = False
+for count in itertools.takewhile(lambda _: not os.path.exists('/tmp/stop'), itertools.count(2)):
+    web.request('GET', '/')
+    assert int(web.getresponse().read()) == count
+print(count, 'requests')
+";
+            println!("{}", stage.migrate_under_load(&python(client, ip))?);
+            Ok(())
+        },
+    )
 }
 
 const NODE: AppSpec<'_> = AppSpec {

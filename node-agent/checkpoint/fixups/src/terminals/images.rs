@@ -89,8 +89,8 @@ struct TtyInfo {
 }
 
 /// Returns the `--external` dump argument that declares the container's `/dev/tty` an external terminal.
-pub fn external(init: i32) -> Option<String> {
-    let devices = fs::symlink_metadata(format!("/proc/{init}/root/dev")).ok()?;
+pub fn external(root: &Path) -> Option<String> {
+    let devices = fs::symlink_metadata(root.join("dev")).ok()?;
     Some(format!("tty[{:x}:{:x}]", makedev(5, 0), devices.dev()))
 }
 

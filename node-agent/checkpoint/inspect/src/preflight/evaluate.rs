@@ -5,15 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use super::diag::UnixSocket;
-use super::facts::{ContainerFacts, Descriptor, Device, Mapping, Mount, ProcessFacts, SocketFacts};
+use super::facts::{ContainerFacts, Descriptor, Device, Mapping, Mount, ProcessFacts, SocketFacts, Storage};
 use super::freeze_time::ObjectCounts;
 use super::report::{Blocker, ProcessCondition, UnsupportedObject};
-use crate::spec::GHOST_FILE_BYTES_MAX;
 use checkpoint_fixups::locks;
+use checkpoint_memory::dirty::PRECOPIED_FILE_BYTES_MIN;
 pub(super) use conditions::QUEUED_SIGNALS_MAX;
 
 mod conditions;
 
+/// Maximum size of a deleted file that can't be pre-copied, so that CRIU must copy it during the freeze.
+const GHOST_FILE_BYTES_MAX: u64 = 256 << 20;
 /// Highest pseudoterminal index that CRIU supports.
 const TERMINAL_NUMBER_MAX: u64 = 1000;
 /// The pathname that `/proc` shows for all memfd_secret(2) memory.
@@ -22,13 +24,11 @@ const SECRET_MEMORY: &str = "/secretmem (deleted)";
 /// Returns everything that would block a container's migration. `provided` lists the mount points that a
 /// restore will provide.
 pub(super) fn find_blockers(facts: &ContainerFacts, provided: &[PathBuf]) -> Vec<Blocker> {
-    // A chrooted init doesn't show the container's mounts, so every file would appear to be outside the
-    // container.
-    if facts.root != Path::new("/") {
-        let condition = ProcessCondition::ChangedRoot(facts.root.clone());
-        return vec![Blocker::Process { process: facts.init.name.clone(), condition }];
-    }
     let mut blockers = mounts(&facts.mounts, provided);
+    if let Some(root) = &facts.unsupported_root {
+        let condition = ProcessCondition::ChangedRoot(root.clone());
+        blockers.push(Blocker::Process { process: facts.init.name.clone(), condition });
+    }
     let members: BTreeSet<i32> = facts.processes.iter().map(|process| process.pid).collect();
     let inside: BTreeSet<u64> = facts.mounts.iter().map(|mount| mount.id).collect();
     let open: BTreeSet<u64> = sockets(&facts.processes).map(|(_, fd)| fd.file.1).collect();
@@ -42,6 +42,7 @@ pub(super) fn find_blockers(facts: &ContainerFacts, provided: &[PathBuf]) -> Vec
     blockers.extend(sockets(&facts.processes).filter_map(|(of, fd)| not_accepted(of, fd, facts)));
     blockers.extend(locked(facts, &members));
     blockers.extend(over_limit(facts));
+    blockers.extend(facts.cgroup_setting.clone().map(|file| Blocker::Cgroup { file }));
     blockers
 }
 
@@ -127,7 +128,7 @@ fn descriptor(process: &ProcessFacts, fd: &Descriptor, inside: &BTreeSet<u64>) -
             path: fd.link.trim_end_matches(" (deleted)").into(),
         });
     }
-    deleted(process, &fd.link, fd.deleted_bytes)
+    deleted(process, &fd.link, fd.deleted_bytes.filter(|_| fd.storage == Storage::Other))
 }
 
 /// Types of anonymous inodes that CRIU can restore.
@@ -141,6 +142,9 @@ fn unsupported(fd: &Descriptor) -> Option<UnsupportedObject> {
     }
     if fd.link.starts_with("pipe:") && fd.flags & libc::O_DIRECT != 0 {
         return Some(UnsupportedObject::PacketPipe);
+    }
+    if fd.link.starts_with("/proc/pressure/") && fd.flags & libc::O_ACCMODE != libc::O_RDONLY {
+        return Some(UnsupportedObject::Kernel { kind: "pressure trigger".to_owned() });
     }
     if fd.is_unread_netlink {
         return Some(UnsupportedObject::UnreadNetlink);
@@ -204,7 +208,7 @@ fn is_supported_device(device: Device) -> bool {
 }
 
 fn deleted(process: &ProcessFacts, link: &str, bytes: Option<u64>) -> Option<Blocker> {
-    let limit_bytes = u64::from(GHOST_FILE_BYTES_MAX);
+    let limit_bytes = GHOST_FILE_BYTES_MAX;
     let path = PathBuf::from(link.strip_suffix(" (deleted)").unwrap_or(link));
     let bytes = bytes.filter(|bytes| *bytes > limit_bytes)?;
     Some(Blocker::Deleted { process: process.name.clone(), path, bytes, limit_bytes })
@@ -217,26 +221,43 @@ fn is_shared_memory(link: &str) -> bool {
     SHARED_MEMORY.iter().any(|name| link.starts_with(name))
 }
 
-/// Returns the total size of the deleted files that are still open or mapped (CRIU's ghost files), counting
-/// each file once.
-pub(super) fn ghost_bytes(processes: &[ProcessFacts]) -> u64 {
-    unlinked_bytes(processes, |link| !is_shared_memory(link))
+/// The total sizes of the files without a name that are open or mapped.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct UnlinkedBytes {
+    /// Memfds, other shared memory, and large deleted files on a tmpfs.
+    pub(super) memory: u64,
+    pub(super) huge_pages: u64,
+    /// Large deleted files in the writable layer.
+    pub(super) writable_layer: u64,
+    /// The deleted files that CRIU copies.
+    pub(super) ghosts: u64,
 }
 
-/// Returns the total size of the memfds and other shared memory, whether or not it is mapped.
-pub(super) fn shared_memory_bytes(processes: &[ProcessFacts]) -> u64 {
-    unlinked_bytes(processes, is_shared_memory)
-}
-
-fn unlinked_bytes(processes: &[ProcessFacts], counts: impl Fn(&str) -> bool) -> u64 {
+/// Adds up the files without a name, counting each once.
+pub(super) fn unlinked_bytes(processes: &[ProcessFacts]) -> UnlinkedBytes {
     let open = processes.iter().flat_map(|process| &process.descriptors);
     let mapped = processes.iter().flat_map(|process| &process.mappings);
-    let open = open.map(|fd| (&fd.link, fd.file.1, fd.deleted_bytes));
-    let files =
-        open.chain(mapped.map(|m| (&m.link, m.inode, m.deleted_bytes))).filter(|(link, ..)| counts(link));
-    let sizes: BTreeMap<_, _> =
-        files.filter_map(|(link, inode, bytes)| Some(((link, inode), bytes?))).collect();
-    sizes.into_values().sum()
+    let open = open.map(|fd| ((&fd.link, fd.file.1, fd.storage), fd.deleted_bytes));
+    let files = open.chain(mapped.map(|m| ((&m.link, m.inode, m.storage), m.deleted_bytes)));
+    let sizes: BTreeMap<_, _> = files.filter_map(|(file, bytes)| Some((file, bytes?))).collect();
+    let mut sum = UnlinkedBytes::default();
+    for ((link, _, storage), bytes) in sizes {
+        let is_large = bytes >= PRECOPIED_FILE_BYTES_MIN;
+        *match storage {
+            Storage::HugePages => &mut sum.huge_pages,
+            _ if is_shared_memory(link) => &mut sum.memory,
+            Storage::Tmpfs if is_large => &mut sum.memory,
+            Storage::WritableLayer if is_large => &mut sum.writable_layer,
+            Storage::Tmpfs | Storage::WritableLayer | Storage::Other => &mut sum.ghosts,
+        } += bytes;
+    }
+    sum
+}
+
+/// Returns the huge pages that only one process has, in bytes.
+pub(super) fn private_huge_bytes(process: &ProcessFacts) -> u64 {
+    let shared = process.mappings.iter().filter(|mapping| mapping.storage == Storage::HugePages);
+    process.huge_bytes.saturating_sub(shared.filter_map(|mapping| mapping.deleted_bytes).sum())
 }
 
 fn mapped(process: &ProcessFacts, mapping: &Mapping) -> Option<Blocker> {
@@ -264,7 +285,11 @@ fn mapped(process: &ProcessFacts, mapping: &Mapping) -> Option<Blocker> {
         Some(_) => None,
         // The file is already reported through its descriptor.
         None if process.descriptors.iter().any(|fd| fd.link == mapping.link) => None,
-        None => deleted(process, &mapping.link, mapping.deleted_bytes),
+        None => deleted(
+            process,
+            &mapping.link,
+            mapping.deleted_bytes.filter(|_| mapping.storage == Storage::Other),
+        ),
     }
 }
 

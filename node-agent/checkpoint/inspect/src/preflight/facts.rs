@@ -9,7 +9,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{major, minor};
+use rustix::fs::{major, minor, statfs};
 
 use super::diag::{AcceptQueue, UnixSocket};
 use super::evaluate::QUEUED_SIGNALS_MAX;
@@ -38,8 +38,8 @@ const BLOCK_BYTES: u64 = 512;
 #[derive(Debug, Clone)]
 pub(super) struct ContainerFacts {
     pub(super) init: ProcessFacts,
-    /// Root directory of the init process, as a path inside the container.
-    pub(super) root: PathBuf,
+    /// The root directory of a chrooted init process, if it prevents a dump.
+    pub(super) unsupported_root: Option<PathBuf>,
     /// Host PIDs of the processes that share their address space with another process.
     pub(super) sharing: BTreeSet<i32>,
     /// Local ports that have a half-open TCP connection.
@@ -48,6 +48,8 @@ pub(super) struct ContainerFacts {
     pub(super) closed_peer_inodes: BTreeSet<u64>,
     pub(super) processes: Vec<ProcessFacts>,
     pub(super) multicast_groups: u64,
+    /// A control file in the container's own cgroups whose value can't be restored.
+    pub(super) cgroup_setting: Option<PathBuf>,
     pub(super) mounts: Vec<Mount>,
     /// The Unix sockets in the container's network namespace, keyed by inode.
     pub(super) unix: BTreeMap<u64, UnixSocket>,
@@ -81,6 +83,8 @@ pub(super) struct ProcessFacts {
     pub(super) mapping_count: u64,
     pub(super) memory: MemoryUsage,
     pub(super) huge_bytes: u64,
+    /// An open SQLite database that a migration would break.
+    pub(super) unknown_database: Option<PathBuf>,
     /// Inodes of the process's namespaces, keyed by namespace type.
     pub(super) namespaces: BTreeMap<String, u64>,
     pub(super) descriptors: Vec<Descriptor>,
@@ -95,7 +99,30 @@ pub(super) struct Mapping {
     pub(super) inode: u64,
     /// Disk usage of the mapped file, if the file was deleted.
     pub(super) deleted_bytes: Option<u64>,
+    pub(super) storage: Storage,
     pub(super) device: Option<Device>,
+}
+
+/// Where a deleted file's data is.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Storage {
+    Tmpfs,
+    HugePages,
+    WritableLayer,
+    /// A volume or a host path, or the file isn't deleted.
+    #[default]
+    Other,
+}
+
+impl Storage {
+    fn of(path: &Path, meta: &Metadata) -> Self {
+        match deleted_bytes(meta).and_then(|_| statfs(path).ok()).map(|system| system.f_type) {
+            Some(libc::TMPFS_MAGIC) => Self::Tmpfs,
+            Some(libc::HUGETLBFS_MAGIC) => Self::HugePages,
+            Some(libc::OVERLAYFS_SUPER_MAGIC) => Self::WritableLayer,
+            Some(_) | None => Self::Other,
+        }
+    }
 }
 
 /// The type and device numbers of a device file.
@@ -143,6 +170,7 @@ pub(super) fn process(
         mapping_count: maps.lines().count() as u64,
         memory: MemoryUsage::default(),
         huge_bytes: kibibytes(&status, "HugetlbPages:"),
+        unknown_database: None,
         namespaces: namespaces(&base)?,
         descriptors: descriptors(pid, &base, sockets, budget)?,
         mappings: mappings(&maps, &base, budget)?,
@@ -216,12 +244,14 @@ fn mappings(maps: &str, base: &Path, budget: &mut MemoryBudget) -> io::Result<Ve
     let mut found = Vec::new();
     for line in maps.lines() {
         let Some((range, link)) = mapped(line).filter(|(_, link)| seen.insert(*link)) else { continue };
-        let meta = fs::metadata(base.join("map_files").join(range)).ok();
+        let path = base.join("map_files").join(range);
+        let meta = fs::metadata(&path).ok();
         budget.spend(size_of::<Mapping>() + link.len())?;
         found.push(Mapping {
             link: link.to_owned(),
             inode: meta.as_ref().map_or(0, Metadata::ino),
             deleted_bytes: meta.as_ref().and_then(deleted_bytes),
+            storage: meta.as_ref().map_or(Storage::Other, |meta| Storage::of(&path, meta)),
             device: meta.as_ref().and_then(device),
         });
     }
@@ -251,9 +281,9 @@ fn device(meta: &Metadata) -> Option<Device> {
     })
 }
 
-/// Returns the mounts visible to a process (proc_pid_mountinfo(5)).
+/// Returns the mounts in a process's namespace (proc_pid_mountinfo(5)).
 pub(super) fn mounts(pid: i32) -> io::Result<Vec<Mount>> {
-    let table = ProcDir::of(pid)?.read("mountinfo")?;
+    let table = crate::proc::mountinfo(pid)?;
     let mount = |MountEntry { id, point, fs_type, device, .. }| Mount {
         id,
         point,

@@ -1,17 +1,18 @@
 //! The final preflight check, run right after a container is frozen.
 //!
 //! The check adds to the freeze time, so it covers only short-lived blockers that CRIU wouldn't reject
-//! immediately: an `exec` process, a shared address space and an open SQLite database.
-
-use std::fs;
+//! immediately: an `exec` process, a shared address space, a cgroup that the container has
+//! frozen, and a zombie beside a chrooted init.
 
 use procfs::FromRead as _;
 use procfs::process::Stat;
 
 use super::report::{Blocker, ProcessCondition};
-use super::{database, facts};
+use super::{facts, zombies};
+use checkpoint_fixups::cgroups;
 use checkpoint_memory::dirty::process::sharing_address_space;
 use checkpoint_process::freezer::{Freezer, FreezerError};
+use dray_linux::error::OsContext;
 
 /// Returns the reason, if any, why CRIU must not dump a frozen container right now.
 ///
@@ -26,15 +27,22 @@ pub fn inspect_frozen(init: i32, freezer: &Freezer) -> Result<Option<Blocker>, F
     if let Some(pid) = pids.iter().find(has_entered) {
         return Ok(Some(Blocker::Entered { process: facts::name(*pid) }));
     }
-    let shares = sharing_address_space(&pids).pop_last().map(|pid| (pid, ProcessCondition::SharedMemory));
-    let found = shares.or_else(|| pids.iter().find_map(|pid| Some((*pid, open_database(*pid)?))));
-    Ok(found.map(|(pid, condition)| Blocker::Process { process: facts::name(pid), condition }))
+    if let Some(blocker) = inspect_seized(init, freezer)? {
+        return Ok(Some(blocker));
+    }
+    let condition = ProcessCondition::SharedMemory;
+    Ok(sharing_address_space(&pids)
+        .pop_last()
+        .map(|pid| Blocker::Process { process: facts::name(pid), condition }))
 }
 
-fn open_database(pid: i32) -> Option<ProcessCondition> {
-    fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten().find_map(|entry| {
-        let (fd, path) = (entry.file_name().to_str()?.parse().ok()?, entry.path());
-        let is_database = database::would_break(pid, fd, &fs::metadata(&path).ok()?);
-        is_database.then(|| ProcessCondition::Database(fs::read_link(path).unwrap_or_default()))
-    })
+/// The part of [`inspect_frozen`] that protects CRIU from the container. It must be repeated once CRIU has stopped all
+/// threads, because a frozen process can still be killed, or finish a system call.
+///
+/// # Errors
+/// Fails if the container's processes can't be listed.
+pub fn inspect_seized(init: i32, freezer: &Freezer) -> Result<Option<Blocker>, FreezerError> {
+    let file = cgroups::unsupported(freezer).context("read the container's cgroups")?;
+    let has_zombies = || !freezer.pids().is_ok_and(|pids| zombies::children_of(pids.into_iter()).is_empty());
+    Ok(file.map(|file| Blocker::Cgroup { file }).or_else(|| zombies::in_chroot(init, has_zombies)))
 }

@@ -9,7 +9,7 @@ use super::report::{Blocker, PreflightReport};
 use super::{PreflightError, diag};
 use checkpoint_process::bounded;
 use checkpoint_process::freezer::{Freezer, FreezerError};
-use checkpoint_process::maps::MapsLine;
+use checkpoint_process::maps::{MapsLine, map_files_path};
 
 impl PreflightReport {
     /// Merges one container's preflight report into the report for its whole task.
@@ -22,6 +22,7 @@ impl PreflightReport {
         self.shared_bytes += other.shared_bytes;
         self.huge_bytes += other.huge_bytes;
         self.ghost_bytes += other.ghost_bytes;
+        self.deleted_bytes += other.deleted_bytes;
         self.defer_accept_ports.extend(other.defer_accept_ports);
         self.bits32 = self.bits32.take().or(other.bits32);
     }
@@ -78,9 +79,7 @@ fn descriptors(pid: i32) -> impl Iterator<Item = fs::DirEntry> {
 fn copied_by_criu(pid: i32) -> impl Iterator<Item = ((u64, u64), PathBuf)> {
     let maps = bounded::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
     let memfds = maps.lines().filter_map(MapsLine::parse).filter(|line| line.name.starts_with("/memfd:"));
-    let mapped: Vec<PathBuf> = memfds
-        .map(|line| format!("/proc/{pid}/map_files/{:x}-{:x}", line.span.start, line.span.end).into())
-        .collect();
+    let mapped: Vec<PathBuf> = memfds.map(|line| map_files_path(pid, line.span)).collect();
     descriptors(pid).map(|fd| fd.path()).chain(mapped).filter_map(|path| {
         let is_copied =
             |file: &fs::Metadata| file.file_type().is_fifo() || (file.is_file() && file.nlink() == 0);

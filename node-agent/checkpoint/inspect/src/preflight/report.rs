@@ -34,9 +34,10 @@ pub struct PreflightReport {
     pub shared_bytes: u64,
     /// Memory in huge pages, in bytes.
     pub huge_bytes: u64,
-    /// Total size of the deleted files that are still in use (CRIU's ghost files). The checkpoint includes
-    /// them.
+    /// Total size of the deleted files that are still in use, and that CRIU's images include (ghost files).
     pub ghost_bytes: u64,
+    /// Total size of the large deleted files in the writable layer, which are pre-copied.
+    pub deleted_bytes: u64,
     /// A process that runs a 32-bit binary, if any.
     pub bits32: Option<Name>,
     /// Ports of the listeners that have `TCP_DEFER_ACCEPT` set.
@@ -72,7 +73,7 @@ pub enum Blocker {
     OutsideFile { process: Name, fd: i32, path: PathBuf },
     /// A deleted file is still in use and exceeds CRIU's ghost file size limit.
     #[error(
-        "{process} uses the deleted file {path} of {bytes} bytes, which exceeds the {limit_bytes}-byte limit for deleted files: have the application close the file, or avoid deleting it while it is in use"
+        "{process} uses the deleted file {path} of {bytes} bytes, which exceeds the {limit_bytes}-byte limit for deleted files in volumes: have the application close the file, or keep it in the writable layer or a tmpfs"
     )]
     Deleted {
         process: Name,
@@ -163,6 +164,11 @@ pub enum Blocker {
         /// The namespace type, such as `net`.
         kind: String,
     },
+    /// A control file in one of the container's own cgroups has a value that can't be restored.
+    #[error(
+        "the container has set /sys/fs/cgroup/{file}, but a cgroup can't migrate if it is frozen or threaded, limits a device, or has both processes and children: undo that, for example with `systemctl thaw`"
+    )]
+    Cgroup { file: PathBuf },
     /// The container has a mount that neither CRIU nor Dray can recreate.
     #[error(
         "the mount at {path} has unsupported type {kind}: unmount it, or have the application write to a regular directory"
@@ -266,14 +272,16 @@ impl Blocker {
     /// Returns how long a migration waits for the blocker to pass by itself, or `None` if it usually doesn't.
     #[must_use]
     pub fn timeout(&self) -> Option<Duration> {
-        use ProcessCondition::{ClosedSender, DeferredHandshake, NoDescriptors, QueuedSignals, SharedMemory};
+        use ProcessCondition::{
+            ClosedSender, DeferredHandshake, NoDescriptors, QueuedSignals, SharedMemory, ZombiesInChroot,
+        };
         match self {
             Self::InContainer { blocker, .. } => blocker.timeout(),
             Self::Process { condition: NoDescriptors(_), .. } => Some(LOGIN_TIMEOUT),
             Self::Process { condition: DeferredHandshake(_) | ClosedSender(_), .. } => {
                 Some(DEFERRED_HANDSHAKE_TIMEOUT)
             }
-            Self::Process { condition: SharedMemory | QueuedSignals(_), .. }
+            Self::Process { condition: SharedMemory | QueuedSignals(_) | ZombiesInChroot, .. }
             | Self::Descriptor { object: UnsupportedObject::UnreadNetlink, .. }
             | Self::NotAccepted { .. }
             | Self::Entered { .. } => Some(TRANSIENT_BLOCKER_TIMEOUT),

@@ -67,7 +67,7 @@ impl TargetRequirements {
             memory_bytes: report.resident_bytes,
             huge_bytes: report.huge_bytes,
             bits32: report.bits32.clone(),
-            disk_bytes,
+            disk_bytes: disk_bytes.saturating_add(report.deleted_bytes),
             checkpoint_bytes: 0,
             criu: criu.to_owned(),
             first_id: 0,

@@ -1,5 +1,6 @@
 //! Finds zombies, and those that CRIU 4.2 can't handle.
 
+use checkpoint_fixups::chroot::is_chrooted;
 use std::collections::BTreeMap;
 
 use procfs::process::{Process, Stat};
@@ -34,4 +35,12 @@ pub(super) fn unrestorable(
     let mut groups = living.filter_map(|pid| Some(Process::new(pid).ok()?.stat().ok()?.pgrp));
     let leader = groups.find_map(|group| zombies.get(&group).filter(is_member))?;
     Some(Blocker::Zombies { command: leader.comm.clone() })
+}
+
+/// CRIU needs `/proc` in the root directory of the container's init to dump zombies.
+pub(super) fn in_chroot(init: i32, has_zombies: impl FnOnce() -> bool) -> Option<Blocker> {
+    (is_chrooted(init) && has_zombies()).then(|| Blocker::Process {
+        process: facts::name(init),
+        condition: ProcessCondition::ZombiesInChroot,
+    })
 }

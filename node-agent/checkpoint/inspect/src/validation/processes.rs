@@ -12,8 +12,15 @@ const TREE_PID: u32 = 1;
 const TREE_PARENT: u32 = 2;
 const TREE_THREADS: u32 = 5;
 
+const CORE_REGISTERS: u32 = 2;
 const CORE_TASK: u32 = 3;
 const CORE_THREAD: u32 = 5;
+
+const REGISTERS_FPU: u32 = 3;
+const FPU_XSAVE: u32 = 13;
+/// The upper halves of the YMM registers, and the opmask and ZMM registers (`core-x86.proto`).
+const XSAVE_AVX: [u32; 1] = [2];
+const XSAVE_AVX_512: [u32; 3] = [5, 6, 7];
 
 const TASK_STATE: u32 = 1;
 const TASK_LIMITS: u32 = 8;
@@ -95,11 +102,31 @@ fn validate_thread(
         }
         check_task(&task, security, pid)?;
     }
+    check_registers(&core, pid)?;
     let thread = core.message(CORE_THREAD)?;
     let (seccomp_mode, first_filter) =
         (thread.number(THREAD_SECCOMP_MODE)?, thread.number(THREAD_SECCOMP_FILTER)?);
     check_credentials(&thread.message(THREAD_CREDENTIALS)?, security, pid)?;
     Ok(Some(DumpedThread { seccomp_mode, first_filter }))
+}
+
+/// Rejects a thread with values in registers that this CPU lacks. CRIU would drop them, and the program, which has
+/// ignored its CPU baseline, would crash.
+fn check_registers(core: &RawMessage<'_>, pid: u32) -> Result<(), ImageValidationError> {
+    let sets: [(_, _, &[u32]); 2] = [
+        ("AVX", is_x86_feature_detected!("avx"), &XSAVE_AVX),
+        ("AVX-512", is_x86_feature_detected!("avx512f"), &XSAVE_AVX_512),
+    ];
+    for (name, _, fields) in sets.into_iter().filter(|(_, is_present, _)| !is_present) {
+        let registers = core.message(CORE_REGISTERS)?;
+        let fpu = registers.message(REGISTERS_FPU)?;
+        let xsave = fpu.messages(FPU_XSAVE).next().transpose()?.unwrap_or_default();
+        require!(
+            !fields.iter().any(|field| xsave.has_nonzero(*field)),
+            "process {pid} uses {name}, which this node's CPU lacks: set `cpuBaseline: native`, so that such nodes aren't chosen"
+        );
+    }
+    Ok(())
 }
 
 fn check_task(

@@ -42,7 +42,7 @@ pub(super) fn find_violation(
         Ok(found.map(|excess| format!("process {} {excess}", process.id)))
     };
     let of_processes = inspect_each(&container.processes, &mut Snapshot::default(), of_process)?;
-    let mountinfo = init.read("mountinfo")?;
+    let mountinfo = crate::proc::mountinfo(container.init)?;
     Ok(of_processes
         .into_iter()
         .flatten()

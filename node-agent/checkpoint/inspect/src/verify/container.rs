@@ -3,20 +3,16 @@
 
 use crate::proc::ProcDir;
 use std::collections::{BTreeMap, BTreeSet};
-use std::num::NonZero;
 use std::os::fd::OwnedFd;
 use std::panic::resume_unwind;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use super::snapshot::{FactSubject, Snapshot};
 use checkpoint_memory::dirty::processes;
 use checkpoint_process::freezer::Freezer;
+use checkpoint_process::threads::map_in_parallel;
 use dray_linux::process::{duplicate_fd, pidfd};
-
-/// Maximum number of threads that inspect a container in parallel.
-const INSPECTION_THREADS_MAX: usize = 8;
 
 /// Time limit for each phase of reading a frozen container's state from the kernel. The container controls
 /// how much there is to read and stays frozen throughout.
@@ -132,40 +128,27 @@ pub(super) fn inspect_each<T: Sync, R: Send>(
     into: &mut Snapshot,
     inspect: impl Fn(&T, &mut Snapshot) -> io::Result<R> + Sync,
 ) -> io::Result<Vec<R>> {
-    let (next, started) = (AtomicUsize::new(0), Instant::now());
-    let inspect = |item, into: &mut Snapshot| match started.elapsed() < INSPECTION_TIMEOUT {
-        true => inspect(item, into),
-        false => Err(io::Error::other(format!(
-            "timed out after {INSPECTION_TIMEOUT:?}: the container has too much state to inspect"
-        ))),
-    };
-    let work = |into: &mut Snapshot| -> io::Result<BTreeMap<usize, R>> {
-        let indices = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-        indices.take_while(|at| *at < items.len()).map(|at| Ok((at, inspect(&items[at], into)?))).collect()
-    };
-    let help = || {
-        let mut part = Snapshot::default();
-        work(&mut part).map(|results| (results, part))
-    };
-    thread::scope(|scope| {
-        // Ignore spawn failures: fewer threads only make the inspection slower.
-        let helpers =
-            (1..items.len().min(worker_count())).map(|_| thread::Builder::new().spawn_scoped(scope, help));
-        let helpers: Vec<_> = helpers.flatten().collect();
-        let mut results = work(into)?;
-        for helper in helpers {
-            let (more, part) = helper.join().unwrap_or_else(|panic| resume_unwind(panic))?;
-            results.extend(more);
-            into.merge(part);
+    let started = Instant::now();
+    let inspect_one = |item| {
+        if started.elapsed() >= INSPECTION_TIMEOUT {
+            let problem = format!(
+                "timed out after {INSPECTION_TIMEOUT:?}: the container has too much state to inspect"
+            );
+            return Err(io::Error::other(problem));
         }
-        Ok(results.into_values().collect())
-    })
-}
-
-fn worker_count() -> usize {
-    static WORKER_COUNT: std::sync::OnceLock<usize> = std::sync::OnceLock::new();
-    *WORKER_COUNT
-        .get_or_init(|| thread::available_parallelism().map_or(1, NonZero::get).min(INSPECTION_THREADS_MAX))
+        let mut part = Snapshot::default();
+        inspect(item, &mut part).map(|result| (result, part))
+    };
+    let merge = |(result, part)| {
+        into.merge(part);
+        result
+    };
+    Ok(map_in_parallel(items, inspect_one)
+        .into_iter()
+        .collect::<io::Result<Vec<_>>>()?
+        .into_iter()
+        .map(merge)
+        .collect())
 }
 
 /// Runs `work` on a temporary thread, so that `work` may change the thread's namespaces or capabilities.
@@ -173,17 +156,4 @@ pub(super) fn on_own_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send
     thread::scope(|scope| {
         thread::Builder::new().spawn_scoped(scope, work)?.join().unwrap_or_else(|panic| resume_unwind(panic))
     })
-}
-
-/// A job that runs on a background thread, concurrently with CRIU.
-pub(super) struct BackgroundJob<T>(io::Result<thread::JoinHandle<io::Result<T>>>);
-
-impl<T: Send + 'static> BackgroundJob<T> {
-    pub(super) fn spawn(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Self {
-        Self(thread::Builder::new().name("snapshot".to_owned()).spawn(work))
-    }
-
-    pub(super) fn join(self) -> io::Result<T> {
-        self.0?.join().unwrap_or_else(|panic| resume_unwind(panic))
-    }
 }

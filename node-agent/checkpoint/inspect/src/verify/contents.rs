@@ -21,7 +21,7 @@ use checkpoint_memory::dirty::maps::may_be_old_vdso;
 use checkpoint_memory::dirty::{PageBatch, PageReadError, read_pages};
 use checkpoint_process::bounded;
 use checkpoint_process::checksums::{Checksums, for_each_extent};
-use checkpoint_process::maps::MapsLine;
+use checkpoint_process::maps::{MapsLine, map_files_path};
 use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
 use checkpoint_process::sys::pagemap::{PRESENT_OR_SWAPPED_ENTRY, for_each_entry};
 
@@ -166,7 +166,7 @@ impl ChecksumPass<'_> {
 
 impl Mapping<'_> {
     fn file_path(&self, pid: i32) -> String {
-        format!("/proc/{pid}/map_files/{:x}-{:x}", self.line.span.start, self.line.span.end)
+        map_files_path(pid, self.line.span).display().to_string()
     }
 
     /// Returns whether the mapping is the vDSO or its data, an aio(7) ring, device memory, or memory that the

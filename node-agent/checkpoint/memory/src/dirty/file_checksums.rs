@@ -5,10 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::num::NonZero;
+use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::{io, thread};
 
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
@@ -16,12 +15,12 @@ use rustix::io::Errno;
 use super::page_checksums::{page_checksum, zero_page_checksum};
 use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
 use checkpoint_process::sys::mapped::MappedFile;
+use checkpoint_process::threads::map_in_parallel;
 
 /// Number of pages to read and checksum at a time, chosen to fit in the CPU cache.
 const CHUNK_PAGES: usize = 64;
 /// Number of chunks, 32 MiB, that are worth another thread.
-const CHUNKS_PER_THREAD_MIN: usize = 128;
-const THREADS_MAX: usize = 8;
+const CHUNKS_PER_JOB: usize = 128;
 
 /// The checksums of a file's pages as last sent to the target, in groups of [`CHUNK_PAGES`]. Holes take no space,
 /// because a container can create a sparse file of many terabytes at no cost.
@@ -45,7 +44,7 @@ impl FileChecksums {
         group[page % CHUNK_PAGES] = checksum;
     }
 
-    /// Compares the first `pages` of a file, through `mapped` if that covers them. The target must then drop the pages
+    /// Compares the first `pages` of a file, through `mapped`, which must cover them. The target must then drop the pages
     /// that aren't present, and after an error all of them.
     pub(super) fn compare(
         &mut self,
@@ -53,7 +52,6 @@ impl FileChecksums {
         pages: usize,
         mapped: Option<&MappedFile>,
     ) -> io::Result<FilePages> {
-        let mapped = mapped.filter(|mapped| pages <= mapped.pages());
         self.find_data(file, pages)
             .and_then(|(present, chunks)| {
                 Ok(FilePages { present, written: self.compare_all(file, mapped, &chunks)? })
@@ -82,20 +80,9 @@ impl FileChecksums {
         mapped: Option<&MappedFile>,
         chunks: &[Range<usize>],
     ) -> io::Result<Ranges> {
-        if chunks.len() < 2 * CHUNKS_PER_THREAD_MIN {
-            return self.compare_chunks(file, mapped, chunks);
-        }
-        let threads = thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX);
-        thread::scope(|scope| {
-            let spawn = |some| {
-                thread::Builder::new().spawn_scoped(scope, move || self.compare_chunks(file, mapped, some))
-            };
-            let workers: Vec<_> =
-                chunks.chunks(chunks.len().div_ceil(threads).max(CHUNKS_PER_THREAD_MIN)).map(spawn).collect();
-            workers.into_iter().try_fold(Ranges::new(), |all, worker| {
-                Ok(all.union(&worker?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?))
-            })
-        })
+        let parts =
+            map_in_parallel(chunks.chunks(CHUNKS_PER_JOB), |some| self.compare_chunks(file, mapped, some));
+        parts.into_iter().try_fold(Ranges::new(), |all, part| Ok(all.union(&part?)))
     }
 
     fn compare_chunks(

@@ -20,17 +20,15 @@ pub(crate) fn first_executable(maps: &str) -> Option<Span> {
 }
 
 /// Returns the private, non-executable file mappings in ascending order. Their pages are file-backed until
-/// the process writes to them.
+/// the process writes to them. Private huge pages count as such a mapping.
 pub(crate) fn private_file_mappings(maps: &str) -> Vec<Span> {
     maps.lines().filter_map(parse_private_file).collect()
 }
 
 fn parse_private_file(line: &str) -> Option<Span> {
     let MapsLine { span, permissions, inode, .. } = MapsLine::parse(line)?;
-    // Alignment is the only hint of huge pages in these lines. Huge pages are left to CRIU.
-    let may_be_huge = span.start.is_multiple_of(HUGE_PAGE_BYTES) && span.end.is_multiple_of(HUGE_PAGE_BYTES);
     let is_ours = permissions.ends_with('p') && !permissions.contains('x') && inode != "0";
-    (is_ours && !may_be_huge).then_some(span)
+    is_ours.then_some(span)
 }
 
 /// A mapping of anonymous shared memory (`MAP_SHARED | MAP_ANONYMOUS`, memfd or System V).
@@ -84,9 +82,6 @@ fn parse_private_anonymous(line: &str) -> Option<Span> {
     let is_ours = permissions.ends_with('p') && inode == "0" && is_anonymous(name);
     (is_ours && !may_be_old_vdso(permissions, name, span)).then_some(span)
 }
-
-/// The size of the smallest huge page.
-const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
 /// The size of the largest vDSO that any kernel has.
 const VDSO_BYTES: u64 = 16 << 10;

@@ -1,36 +1,37 @@
-//! Pre-copies a container's large memfds as files, however they are mapped. Anonymous shared memory counts as a memfd,
-//! as it does for CRIU.
+//! Pre-copies a container's large files without a name, however they are mapped: memfds, anonymous shared memory and shared
+//! huge pages, which CRIU treats as memfds, and deleted files. The transfer calls them all memfds.
 //!
-//! The target writes the pages straight into a new memfd ([`crate::pages::IncomingMemfd`]), so the freeze only has to
+//! The target writes the pages straight into a new file ([`crate::pages::IncomingMemfd`]), so the freeze only has to
 //! compare them.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Mode, OFlags};
+use dray_linux::process::descriptors;
+use procfs::Current as _;
+use rustix::fs::{Mode, OFlags, statfs};
 
 use super::file_checksums::{FileChecksums, FilePages, bytes_to_pages};
 use super::maps::is_shared_memory;
 use super::page_checksums::{page_checksum, zero_page_checksum};
 use super::read::{PageBatch, PageReadError, PageReadOutcome, read_file_pages};
-use super::{MemfdScan, ScanError};
-use crate::pages::{FIRST_MEMFD_NUMBER, MEMFDS_MAX};
+use super::{MemfdScan, MountPoints, PRECOPIED_FILE_BYTES_MIN, ScanError};
+use crate::pages::{FIRST_MEMFD_NUMBER, MEMFDS_MAX, MemfdKind, MemfdOrigin};
 use checkpoint_process::bounded;
-use checkpoint_process::maps::MapsLine;
+use checkpoint_process::maps::{MapsLine, map_files_path};
 use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Ranges};
 use checkpoint_process::sys::mapped::MappedFile;
 
-/// The data from which on a memfd is worth a process on the target, and a few injected syscalls.
-const DATA_BYTES_MIN: u64 = 4 << 20;
 /// A larger file is read without a mapping, so that sparse files can't use up the agent's address space.
 const MAPPED_PAGES_MAX: usize = (256 << 30) / PAGE;
-/// The pathname of anonymous shared memory, and the name that CRIU gives its memfd.
-const ANONYMOUS: &str = "/dev/zero";
+/// The pathnames of anonymous shared memory and huge pages, and the names that CRIU gives their memfds.
+const ANONYMOUS: [&[u8]; 2] = [b"/dev/zero", b"/anon_hugepage"];
+const DELETED: &str = " (deleted)";
 
 /// The pre-copied memfds of one container, by number.
 #[derive(Debug, Default)]
@@ -38,6 +39,7 @@ pub(super) struct Memfds {
     all: BTreeMap<u32, Memfd>,
     /// How many have been found so far. A number is never used twice.
     found: u32,
+    pub(super) mounts: MountPoints,
 }
 
 /// The agent keeps no memfd open while the task runs: it would stay in the task's memory after the task has closed it.
@@ -45,8 +47,7 @@ pub(super) struct Memfds {
 struct Memfd {
     /// One of the task's descriptors or mappings in `/proc`.
     path: PathBuf,
-    inode: u64,
-    name: Vec<u8>,
+    origin: MemfdOrigin,
     is_reported: bool,
     /// The mapping of the last scan, if that was in the freeze. Unmapping would lengthen the freeze.
     mapped: Option<MappedFile>,
@@ -60,18 +61,17 @@ impl Memfds {
         let mut large = BTreeMap::new();
         for path in pids.iter().flat_map(|pid| candidates(*pid)) {
             let Ok(file) = fs::metadata(&path) else { continue };
-            let is_large =
-                file.blocks() * 512 >= DATA_BYTES_MIN || self.inodes().any(|known| known == file.ino());
-            if is_large && is_shared_memory(file.dev()) {
-                large.entry(file.ino()).or_insert((file.blocks(), path));
+            if file.blocks() * 512 >= PRECOPIED_FILE_BYTES_MIN || self.ids().any(|known| known == id(&file)) {
+                large.entry(id(&file)).or_insert((file.blocks(), path));
             }
         }
-        self.all.retain(|_, memfd| large.remove(&memfd.inode).map(|(_, path)| memfd.path = path).is_some());
+        self.all
+            .retain(|_, memfd| large.remove(&memfd.origin.id()).map(|(_, path)| memfd.path = path).is_some());
         let mut new: Vec<_> = large.into_values().collect();
         new.sort_unstable_by(|one, other| other.cmp(one));
-        for memfd in new.into_iter().filter_map(|(_, path)| Memfd::at(path)).take(MEMFDS_MAX - self.all.len())
-        {
-            if self.found < FIRST_MEMFD_NUMBER && !self.inodes().any(|known| known == memfd.inode) {
+        let new = new.into_iter().filter_map(|(_, path)| Memfd::at(path, &self.mounts));
+        for memfd in new.take(MEMFDS_MAX - self.all.len()).collect::<Vec<_>>() {
+            if self.found < FIRST_MEMFD_NUMBER && !self.ids().any(|known| known == memfd.origin.id()) {
                 self.all.insert(FIRST_MEMFD_NUMBER + self.found, memfd);
                 self.found += 1;
             }
@@ -83,8 +83,9 @@ impl Memfds {
         self.all.values().all(|memfd| memfd.open().is_ok())
     }
 
-    pub(super) fn inodes(&self) -> impl Iterator<Item = u64> + '_ {
-        self.all.values().map(|memfd| memfd.inode)
+    /// Returns the device and inode number of each.
+    pub(super) fn ids(&self) -> impl Iterator<Item = [u64; 2]> + '_ {
+        self.all.values().map(|memfd| memfd.origin.id())
     }
 
     /// Compares every memfd with the target's copy. Unless `is_exact`, one that is closed meanwhile counts as empty.
@@ -99,7 +100,7 @@ impl Memfds {
                 Ok(pages) => pages,
             };
             let fresh = !std::mem::replace(&mut memfd.is_reported, true);
-            Ok(MemfdScan { number, inode: memfd.inode, name: memfd.name.clone(), fresh, present, written })
+            Ok(MemfdScan { number, origin: memfd.origin.clone(), fresh, present, written })
         };
         self.all.iter_mut().map(scan).collect()
     }
@@ -123,64 +124,87 @@ impl Memfds {
     }
 }
 
-/// Returns the paths in `/proc` of a process's descriptors and mappings that may be memfds.
+/// Returns the paths in `/proc` of a process's descriptors and mappings that may have no name.
 fn candidates(pid: i32) -> Vec<PathBuf> {
-    let fds =
-        fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten().map(|entry| entry.path());
-    let open = fds.filter(|path| {
-        fs::read_link(path).is_ok_and(|link| memfd_name(link.as_os_str().as_bytes()).is_some())
-    });
+    let open = descriptors(pid, |link| link.as_os_str().as_bytes().ends_with(DELETED.as_bytes()))
+        .unwrap_or_default();
     let maps = bounded::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
     let is_unnamed = |line: &MapsLine<'_>| {
-        memfd_name(line.name.as_bytes()).is_some() || line.name.starts_with("[anon_shmem:")
+        line.name.ends_with(DELETED) && !line.name.starts_with("/SYSV")
+            || line.name.starts_with("[anon_shmem:")
     };
     let mut mapped: Vec<_> = maps.lines().filter_map(MapsLine::parse).filter(is_unnamed).collect();
-    mapped.dedup_by_key(|line| line.inode);
-    let path = |line: MapsLine<'_>| {
-        format!("/proc/{pid}/map_files/{:x}-{:x}", line.span.start, line.span.end).into()
-    };
-    open.chain(mapped.into_iter().map(path)).collect()
+    mapped.dedup_by_key(|line| (line.device, line.inode));
+    let open = open.into_iter().map(|fd| format!("/proc/{pid}/fd/{fd}").into());
+    open.chain(mapped.into_iter().map(|line| map_files_path(pid, line.span))).collect()
 }
 
-/// Returns the argument of memfd_create(2) that recreates the file behind a link in `/proc`.
-fn memfd_name(link: &[u8]) -> Option<&[u8]> {
-    let link = link.strip_suffix(b" (deleted)")?;
-    link.strip_prefix(b"/memfd:").or((link == ANONYMOUS.as_bytes()).then_some(link))
+fn id(file: &Metadata) -> [u64; 2] {
+    [file.dev(), file.ino()]
 }
 
-/// Opens a memfd, and returns it with its name.
-fn open(path: &Path) -> Option<(File, Vec<u8>)> {
+/// Opens a regular file without a name, if `wanted` accepts its metadata and its path in `/proc`.
+fn open<T>(path: &Path, wanted: impl FnOnce(&Metadata, &Path) -> Option<T>) -> Option<(File, T)> {
     // The descriptor may have been replaced by now, with a FIFO for example, so check the file before opening it.
     let pinned = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
-    let path = format!("/proc/self/fd/{}", pinned.as_raw_fd());
-    fs::metadata(&path).ok().filter(|found| is_shared_memory(found.dev()))?;
-    let name = memfd_name(fs::read_link(&path).ok()?.as_os_str().as_bytes())?.to_vec();
+    let path = PathBuf::from(format!("/proc/self/fd/{}", pinned.as_raw_fd()));
+    let found = wanted(&fs::metadata(&path).ok().filter(|file| file.is_file() && file.nlink() == 0)?, &path)?;
     // Without O_NONBLOCK, a lease on the file would block the call.
-    Some((File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&path).ok()?, name))
+    Some((
+        File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOATIME).open(&path).ok()?,
+        found,
+    ))
+}
+
+/// Decides how the target recreates the file that is open at `path`. Returns `None` if that is left to CRIU.
+fn origin(file: &Metadata, path: &Path, mounts: &MountPoints) -> Option<MemfdOrigin> {
+    let link = fs::read_link(path).ok()?;
+    let name = link.as_os_str().as_bytes().strip_suffix(DELETED.as_bytes())?;
+    let is_huge = statfs(path).ok()?.f_type == libc::HUGETLBFS_MAGIC;
+    let kind = if is_huge || is_shared_memory(file.dev()) {
+        // Holes in huge pages can't be skipped, and would take forever to compare.
+        if is_huge && file.len() > huge_pool_bytes() {
+            return None;
+        }
+        let name = name.strip_prefix(b"/memfd:").or(ANONYMOUS.contains(&name).then_some(name))?.to_vec();
+        MemfdKind::Memory { name, huge_page_bytes: if is_huge { file.blksize() } else { 0 } }
+    } else {
+        let (mount, is_transferred) = mounts.iter().rfind(|(point, _)| link.starts_with(point))?;
+        is_transferred.then(|| MemfdKind::Deleted { mount: mount.clone() })?
+    };
+    Some(MemfdOrigin { device: file.dev(), inode: file.ino(), kind })
+}
+
+/// Returns the size of all of the node's huge pages.
+fn huge_pool_bytes() -> u64 {
+    procfs::Meminfo::current().ok().and_then(|memory| memory.hugetlb).unwrap_or(0)
 }
 
 impl Memfd {
     /// Returns `None` for a binary or a script: a restore reopens the memfd, after which it couldn't be executed.
-    fn at(path: PathBuf) -> Option<Memfd> {
-        let ((file, name), mut magic) = (open(&path)?, [0; 4]);
+    fn at(path: PathBuf, mounts: &MountPoints) -> Option<Memfd> {
+        let ((file, origin), mut magic) = (open(&path, |file, pinned| origin(file, pinned, mounts))?, [0; 4]);
         file.read_exact_at(&mut magic, 0)
             .ok()
             .filter(|()| magic != *b"\x7fELF" && !magic.starts_with(b"#!/"))?;
-        let inode = file.metadata().ok()?.ino();
-        Some(Memfd { path, inode, name, is_reported: false, mapped: None, sums: FileChecksums::default() })
+        Some(Memfd { path, origin, is_reported: false, mapped: None, sums: FileChecksums::default() })
     }
 
     fn open(&self) -> io::Result<File> {
-        let is_same = |file: &File| file.metadata().is_ok_and(|found| found.ino() == self.inode);
-        open(&self.path).map(|(file, _)| file).filter(is_same).ok_or_else(|| io::ErrorKind::NotFound.into())
+        let same = open(&self.path, |file, _| (id(file) == self.origin.id()).then_some(()));
+        same.map(|(file, ())| file).ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
     fn compare(&mut self, is_frozen: bool) -> io::Result<FilePages> {
         self.mapped = None;
         let file = self.open()?;
         let pages = bytes_to_pages(file.metadata()?.len().next_multiple_of(PAGE_BYTES));
-        // A running task could punch holes. Reading those through a mapping would fill them at the agent's expense.
-        if is_frozen && pages <= MAPPED_PAGES_MAX {
+        if self.origin.huge_page_bytes() > 0 && pages > bytes_to_pages(huge_pool_bytes()) {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        // Reading a hole through a mapping would fill it at the agent's expense. A running task could punch some, and
+        // those between huge pages can't be found.
+        if is_frozen && pages <= MAPPED_PAGES_MAX && self.origin.huge_page_bytes() == 0 {
             self.mapped = MappedFile::new(file.as_fd(), pages).ok();
         }
         self.sums.compare(&file, pages, self.mapped.as_ref())

@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
 use std::convert::Infallible;
-use std::num::NonZeroUsize;
-use std::thread;
 use twox_hash::XxHash3_64;
 
 use super::read::{PageBatch, read_pages};
 use checkpoint_process::ranges::{PAGE, Ranges, Span};
+use checkpoint_process::threads::{THREADS_MAX, map_in_parallel};
 
 /// Checksums of one process's pages as last sent to the migration's target node, keyed by address.
 #[derive(Debug, Default)]
@@ -30,20 +29,10 @@ impl PageChecksums {
     /// of addresses outside `pages`.
     pub(super) fn changed(&mut self, pid: i32, pages: &Ranges) -> Ranges {
         self.0.retain(|address, _| pages.contains(*address));
-        if pages.is_empty() {
-            return Ranges::new();
-        }
-        // The container may be frozen during the comparison, so use all CPUs.
-        let workers = thread::available_parallelism().map_or(1, NonZeroUsize::get);
         let spans: Vec<Span> = pages.iter().collect();
-        let same = thread::scope(|scope| {
-            let parts = spans.chunks(spans.len().div_ceil(workers).max(1));
-            let same = |part: &[Span]| self.unchanged(pid, &part.iter().copied().collect());
-            let parts: Vec<_> = parts.map(|part| scope.spawn(move || same(part))).collect();
-            // If a thread fails, its pages count as changed.
-            let parts = parts.into_iter().filter_map(|part| part.join().ok());
-            parts.fold(Ranges::new(), |all, part| all.union(&part))
-        });
+        let parts = spans.chunks(spans.len().div_ceil(THREADS_MAX).max(1));
+        let same = map_in_parallel(parts, |part| self.unchanged(pid, &part.iter().copied().collect()));
+        let same = same.iter().fold(Ranges::new(), |all, part| all.union(part));
         pages.subtract(&same)
     }
 

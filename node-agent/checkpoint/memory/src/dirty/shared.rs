@@ -15,6 +15,7 @@ use super::pagemap::has_guard_pages;
 use super::read::PageBatch;
 use super::{ProcessScan, ScanError};
 use checkpoint_process::bounded;
+use checkpoint_process::maps::map_files_path;
 use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
 
 /// The anonymous shared memory segments of one container.
@@ -103,8 +104,7 @@ impl SharedMemory {
 impl Segment {
     /// Opens the shared memory segment through `/proc/PID/map_files`, and returns it with its size in pages.
     fn open(&self) -> io::Result<(File, usize)> {
-        let Span { start, end } = self.span;
-        let file = File::open(format!("/proc/{}/map_files/{start:x}-{end:x}", self.pid))?;
+        let file = File::open(map_files_path(self.pid, self.span))?;
         let pages = bytes_to_pages(file.metadata()?.len().next_multiple_of(PAGE_BYTES));
         Ok((file, pages))
     }

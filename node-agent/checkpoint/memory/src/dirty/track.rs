@@ -5,13 +5,14 @@ use std::time::Instant;
 use std::{io, thread};
 
 use super::direct::{DIRECT_READ_MAX, RecentlyDirty, uses_direct_io};
+use super::maps::is_shared_memory;
 use super::memfds::Memfds;
 use super::process::{ProcessIdentity, sharing_address_space};
 use super::shared::SharedMemory;
 use super::tracked::TrackedProcess;
 use super::{
-    DirtyPageTracker, MemoryScan, PageBatch, PageReadError, PageReadOutcome, ProcessScan, ScanError,
-    TrackingEngine,
+    DirtyPageTracker, MemoryScan, MountPoints, PageBatch, PageReadError, PageReadOutcome, ProcessScan,
+    ScanError, TrackingEngine,
 };
 use checkpoint_process::freezer::Freezer;
 use checkpoint_process::ranges::Ranges;
@@ -31,9 +32,11 @@ impl DirtyPageTracker {
         }
     }
 
-    /// Makes the dirty-page tracker also cover large memfds, and copy-on-write pages in private file mappings.
+    /// Makes the dirty-page tracker also cover large memfds and deleted files, and copy-on-write pages in private file
+    /// mappings.
     #[must_use]
-    pub fn with_files(self) -> Self {
+    pub fn with_files(mut self, mounts: MountPoints) -> Self {
+        self.memfds.mounts = mounts;
         Self { with_files: true, ..self }
     }
 
@@ -88,7 +91,8 @@ impl DirtyPageTracker {
         if is_first {
             self.wait_for_direct_reads();
         }
-        let taken = self.memfd_inodes();
+        let in_memory = self.memfds.ids().filter(|[device, _]| is_shared_memory(*device));
+        let taken: Vec<u64> = in_memory.map(|[_, inode]| inode).collect();
         self.shared.assign_segments(&mut scan.processes, &taken);
         scan.is_exact = frozen;
         let here = |process: u32| scan.processes.iter().any(|found| found.process == process);
@@ -120,10 +124,10 @@ impl DirtyPageTracker {
         Ok(())
     }
 
-    /// Returns the inodes of the memfds that CRIU need not dump.
+    /// Returns the device and inode numbers of the memfds that CRIU need not dump.
     #[must_use]
-    pub fn memfd_inodes(&self) -> Vec<u64> {
-        self.memfds.inodes().collect()
+    pub fn memfd_ids(&self) -> Vec<[u64; 2]> {
+        self.memfds.ids().collect()
     }
 
     /// Copies `pages` of a memfd to `sink`, and records that they were sent. Zero pages are skipped.

@@ -85,7 +85,7 @@ fn segments(excluded: &ExcludedMemory) -> BTreeSet<u64> {
         let ours = maps::segments(&maps).into_iter().filter(|segment| ranges.contains(segment.span.start));
         ours.map(|segment| segment.id).collect::<Vec<_>>()
     };
-    excluded.processes.iter().flat_map(of).chain(excluded.memfds.iter().copied()).collect()
+    excluded.processes.iter().flat_map(of).collect()
 }
 
 impl SupervisedCriu {
@@ -159,7 +159,9 @@ impl Supervisor {
         let path = format!("/proc/{}/fd/{}", call.pid, call.arguments[0]);
         let subject = fs::metadata(&path)?;
         let id = maps::segment_id(subject.ino(), fs::read_link(&path)?.as_os_str().as_encoded_bytes());
-        let is_excluded = self.segments.contains(&id) && maps::is_shared_memory(subject.dev());
+        // System V segments are numbered separately.
+        let is_excluded = self.segments.contains(&id) && maps::is_shared_memory(subject.dev())
+            || id == subject.ino() && self.excluded.memfds.contains(&[subject.dev(), id]);
         Ok(if is_excluded { SyscallReply::Returns(-i64::from(libc::ENXIO)) } else { SyscallReply::Continue })
     }
 

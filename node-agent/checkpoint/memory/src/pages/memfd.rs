@@ -1,4 +1,4 @@
-//! A memfd of a migrating task, which the target fills while the task still runs on the source.
+//! A memfd or deleted file of a migrating task, which the target fills while the task still runs on the source.
 //!
 //! The kernel charges a page to the cgroup of the process that allocates it, and for good. So that the pages count
 //! against the container's memory limit, a child process in its cgroup allocates them before they are written.
@@ -6,23 +6,44 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
-use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
+use rustix::fs::{
+    AtFlags, CWD, FallocateFlags, MemfdFlags, Mode, OFlags, fallocate, linkat, memfd_create, openat,
+};
+use serde::{Deserialize, Serialize};
 
 use checkpoint_process::ranges::{Ranges, Span};
 use checkpoint_process::sys::fork::fork_with;
+use checkpoint_process::sys::mapped::write_huge_pages;
+
+/// A file without a name on the source. CRIU's images refer to it by its numbers there.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemfdOrigin {
+    pub device: u64,
+    pub inode: u64,
+    pub kind: MemfdKind,
+}
+
+/// How a file without a name is recreated.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MemfdKind {
+    /// With memfd_create(2). `huge_page_bytes` is zero for ordinary pages.
+    Memory { name: Vec<u8>, huge_page_bytes: u64 },
+    /// As a file on the container's mount at this path.
+    Deleted { mount: PathBuf },
+}
 
 /// A memfd that is being received.
 #[derive(Debug)]
 pub struct IncomingMemfd {
-    inode: u64,
+    origin: MemfdOrigin,
     file: File,
     allocated: Ranges,
     allocator: Allocator,
@@ -31,8 +52,7 @@ pub struct IncomingMemfd {
 /// A completely received memfd.
 #[derive(Debug)]
 pub struct ReceivedMemfd {
-    /// The inode of the original, by which CRIU's images refer to it.
-    pub inode: u64,
+    pub origin: MemfdOrigin,
     pub file: OwnedFd,
 }
 
@@ -43,16 +63,56 @@ struct Allocator {
     requests: UnixStream,
 }
 
+impl MemfdOrigin {
+    pub(crate) fn id(&self) -> [u64; 2] {
+        [self.device, self.inode]
+    }
+
+    /// The size of the file's huge pages, or zero.
+    pub fn huge_page_bytes(&self) -> u64 {
+        match self.kind {
+            MemfdKind::Memory { huge_page_bytes, .. } => huge_page_bytes,
+            MemfdKind::Deleted { .. } => 0,
+        }
+    }
+
+    /// The name that a deleted file has in the root of its mount, from the end of the transfer until CRIU has opened it.
+    pub fn stand_in(&self) -> String {
+        format!(".dray-deleted-{:x}-{:x}", self.device, self.inode)
+    }
+}
+
+impl ReceivedMemfd {
+    /// Gives a deleted file its temporary name in `dir`.
+    pub fn link(&self, dir: &Path) -> io::Result<()> {
+        Ok(linkat(&self.file, "", CWD, dir.join(self.origin.stand_in()), AtFlags::EMPTY_PATH)?)
+    }
+}
+
 impl IncomingMemfd {
-    /// Creates an empty memfd whose pages are charged to the memory cgroup at `cgroup`.
-    pub fn create(name: &[u8], inode: u64, cgroup: &Path) -> io::Result<Self> {
-        let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
-        let file = File::from(memfd_create(OsStr::from_bytes(name), flags)?);
+    /// Creates an empty file whose pages are charged to the memory cgroup at `cgroup`. `dir_of` finds a directory on
+    /// the file system that has the files of one of the container's mounts.
+    pub fn create(
+        origin: MemfdOrigin,
+        cgroup: &Path,
+        dir_of: impl FnOnce(&Path) -> io::Result<PathBuf>,
+    ) -> io::Result<Self> {
+        let file = File::from(match &origin.kind {
+            MemfdKind::Memory { name, huge_page_bytes } => {
+                memfd_create(OsStr::from_bytes(name), memfd_flags(*huge_page_bytes)?)?
+            }
+            MemfdKind::Deleted { mount } => openat(
+                CWD,
+                dir_of(mount)?,
+                OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC,
+                Mode::RUSR | Mode::WUSR,
+            )?,
+        });
         let procs = File::options().write(true).open(cgroup.join("cgroup.procs"))?;
         let (requests, theirs) = UnixStream::pair()?;
         let keep = [file.as_raw_fd(), procs.as_raw_fd(), theirs.as_raw_fd()];
         let pid = Pid::from_raw(fork_with(keep, || drop(allocate(&file, &procs, &theirs)))?);
-        Ok(Self { inode, file, allocated: Ranges::new(), allocator: Allocator { pid, requests } })
+        Ok(Self { origin, file, allocated: Ranges::new(), allocator: Allocator { pid, requests } })
     }
 
     pub(super) fn write(&mut self, pages: Span, bytes: &[u8]) -> io::Result<()> {
@@ -64,13 +124,16 @@ impl IncomingMemfd {
                 |_| {
                     io::Error::new(
                         io::ErrorKind::OutOfMemory,
-                        "a memfd doesn't fit into the container's memory limit",
+                        "shared memory or a deleted file doesn't fit into the container's memory limit, the free huge pages or the disk",
                     )
                 },
             )?;
         }
         self.allocated.insert(pages);
-        self.file.write_all_at(bytes, pages.start)
+        match self.origin.huge_page_bytes() {
+            0 => self.file.write_all_at(bytes, pages.start),
+            page_bytes => write_huge_pages(self.file.as_fd(), page_bytes, pages.start, bytes),
+        }
     }
 
     pub(super) fn drop_pages(&mut self, pages: &Ranges) -> io::Result<()> {
@@ -92,8 +155,18 @@ impl IncomingMemfd {
 
     /// Waits until the allocator has left the container's cgroup.
     pub(super) fn finish(self) -> ReceivedMemfd {
-        ReceivedMemfd { inode: self.inode, file: self.file.into() }
+        ReceivedMemfd { origin: self.origin, file: self.file.into() }
     }
+}
+
+fn memfd_flags(huge_page_bytes: u64) -> io::Result<MemfdFlags> {
+    let size = match huge_page_bytes {
+        0 => MemfdFlags::empty(),
+        0x20_0000 => MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB,
+        0x4000_0000 => MemfdFlags::HUGETLB | MemfdFlags::HUGE_1GB,
+        _ => return Err(io::ErrorKind::InvalidInput.into()),
+    };
+    Ok(size | MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)
 }
 
 impl Drop for Allocator {
@@ -108,8 +181,7 @@ impl Drop for Allocator {
 fn allocate(file: &File, mut procs: &File, mut requests: &UnixStream) -> io::Result<()> {
     procs.write_all(b"0")?;
     // The OOM killer must be able to end this process, even if the agent is exempt.
-    let score =
-        rustix::fs::open(c"/proc/self/oom_score_adj", rustix::fs::OFlags::WRONLY, rustix::fs::Mode::empty())?;
+    let score = rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY, Mode::empty())?;
     rustix::io::write(score, b"1000")?;
     loop {
         let mut request = [[0; 8]; 2];

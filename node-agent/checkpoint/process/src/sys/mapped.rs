@@ -13,6 +13,7 @@ use std::sync::atomic::{Ordering, compiler_fence};
 
 use libc::{MAP_ANONYMOUS, MAP_FAILED, MAP_FIXED, MAP_PRIVATE, MAP_SHARED, PROT_READ};
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
+use nix::sys::uio::{RemoteIoVec, process_vm_writev};
 
 use crate::ranges::PAGE;
 
@@ -45,11 +46,6 @@ impl MappedFile {
         }
     }
 
-    #[must_use]
-    pub fn pages(&self) -> usize {
-        self.pages
-    }
-
     /// Passes `pages` to `read`, which must tolerate bytes that change meanwhile.
     ///
     /// # Errors
@@ -73,6 +69,27 @@ impl Drop for MappedFile {
         // SAFETY: this value owns the mapping, and no slice of it outlives `read`.
         unsafe { libc::munmap(with_exposed_provenance_mut(self.address), self.pages * PAGE) };
     }
+}
+
+/// Writes to a file of huge pages, which has no write(2). The pages should be allocated.
+pub fn write_huge_pages(file: BorrowedFd<'_>, page_bytes: u64, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    let (start, end) =
+        (offset - offset % page_bytes, (offset + bytes.len() as u64).next_multiple_of(page_bytes));
+    let [skipped, length] =
+        [offset - start, end - start].map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
+    let protection = PROT_READ | libc::PROT_WRITE;
+    // SAFETY: the kernel chooses an unused address.
+    let mapped = unsafe {
+        libc::mmap(null_mut(), length, protection, MAP_SHARED, file.as_raw_fd(), start.cast_signed())
+    };
+    if mapped == MAP_FAILED {
+        return Err(io::Error::last_os_error());
+    }
+    let mapping = MappedFile { address: mapped.expose_provenance(), pages: length / PAGE };
+    // Unlike a copy, this call reports a missing page as an error.
+    let remote = [RemoteIoVec { base: mapping.address + skipped, len: bytes.len() }];
+    let written = process_vm_writev(nix::unistd::getpid(), &[io::IoSlice::new(bytes)], &remote)?;
+    if written == bytes.len() { Ok(()) } else { Err(io::ErrorKind::OutOfMemory.into()) }
 }
 
 extern "C" fn on_bus_error(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc::c_void) {

@@ -1,14 +1,27 @@
-//! Compares address spaces (kcmp(2)) and controls System V shared memory segments (shmctl(2)).
+//! Compares address spaces and open files (kcmp(2)) and controls System V shared memory segments (shmctl(2)).
 
 use std::cmp::Ordering;
 use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// Compares the address spaces of two processes. Returns `Equal` if they share one; otherwise the order is
 /// arbitrary but stable.
 pub fn compare_memory(one: i32, other: i32) -> io::Result<Ordering> {
     const KCMP_VM: libc::c_int = 1;
+    compare([one, other], KCMP_VM, [0, 0])
+}
+
+/// Whether descriptor `fd` of a process is the same open file description as `own`.
+pub fn has_open(pid: i32, fd: i32, own: BorrowedFd<'_>) -> bool {
+    const KCMP_FILE: libc::c_int = 0;
+    compare([pid, std::process::id().cast_signed()], KCMP_FILE, [fd, own.as_raw_fd()])
+        .is_ok_and(Ordering::is_eq)
+}
+
+fn compare([one, other]: [i32; 2], kind: i32, indices: [i32; 2]) -> io::Result<Ordering> {
+    let [first, second] = indices.map(libc::c_long::from);
     // SAFETY: the call takes five integers and accesses no memory in this process.
-    let order = unsafe { libc::syscall(libc::SYS_kcmp, one, other, KCMP_VM, 0, 0) };
+    let order = unsafe { libc::syscall(libc::SYS_kcmp, one, other, kind, first, second) };
     match order {
         0 => Ok(Ordering::Equal),
         1 => Ok(Ordering::Less),

@@ -18,10 +18,10 @@ pub(super) fn conditions(process: &ProcessFacts, facts: &ContainerFacts) -> Vec<
         facts.sharing.contains(&process.pid).then_some(ProcessCondition::SharedMemory),
         process.has_many_signals.then_some(ProcessCondition::QueuedSignals(QUEUED_SIGNALS_MAX)),
         no_descriptors(process),
+        process.unknown_database.clone().map(ProcessCondition::Database),
     ];
     let of_descriptors = process.descriptors.iter().flat_map(|fd| {
         [
-            fd.is_database.then(|| ProcessCondition::Database(fd.link.clone().into())),
             deleted_watch(fd, facts),
             deferred_handshake(fd, facts),
             (fd.socket.is_some() && facts.closed_peer_inodes.contains(&fd.file.1))

@@ -19,6 +19,7 @@ fn sample(pid: i32) -> ProcessFacts {
         mapping_count: 0,
         memory: MemoryUsage::default(),
         huge_bytes: 0,
+        unknown_database: None,
         namespaces: BTreeMap::from([("net".into(), 1), ("user".into(), 2)]),
         descriptors: Vec::new(),
         mappings: Vec::new(),
@@ -34,13 +35,14 @@ fn container(descriptors: Vec<Descriptor>) -> ContainerFacts {
     let root = Mount { id: 7, point: "/".into(), kind: "overlay".into(), device: "0:40".into() };
     ContainerFacts {
         init: sample(101),
-        root: "/".into(),
+        unsupported_root: None,
         sharing: BTreeSet::new(),
         half_open: BTreeSet::new(),
         closed_peer_inodes: BTreeSet::new(),
         processes: vec![sample(101), ProcessFacts { descriptors, ..sample(105) }],
         mounts: vec![root],
         multicast_groups: 0,
+        cgroup_setting: None,
         unix: BTreeMap::new(),
         waiting: Vec::new(),
         locks: Vec::new(),
@@ -100,31 +102,53 @@ fn unsupported_devices_block() {
         let device = Some(Device { block: false, major, minor });
         check_descriptor(Descriptor { device, ..open(link) }, says);
     }
+    let pressure = |flags| Descriptor { flags, ..open("/proc/pressure/memory") };
+    check_descriptor(pressure(libc::O_RDONLY), None);
+    check_descriptor(pressure(libc::O_RDWR), Some("pressure trigger"));
     let device = Some(Device { block: true, major: 8, minor: 0 });
     check_descriptor(Descriptor { device, ..open("/dev/sda") }, Some("the device /dev/sda"));
 }
 
 #[test]
-fn ghost_files_are_counted_once() {
+fn unlinked_files_are_counted_once() {
     let gone = |link, bytes| Descriptor { deleted_bytes: Some(bytes), ..open(link) };
     let all = vec![open("/etc/hosts"), gone("/tmp/a (deleted)", 5), gone("/memfd:jit (deleted)", 70)];
     let ContainerFacts { mut processes, .. } = container(all);
-    let mapping = Mapping { link: "/tmp/a (deleted)".into(), inode: 1, deleted_bytes: Some(5), device: None };
+    let mapping = Mapping {
+        link: "/tmp/a (deleted)".into(),
+        inode: 1,
+        deleted_bytes: Some(5),
+        storage: Storage::Other,
+        device: None,
+    };
     processes[0].mappings.push(mapping);
     processes[0].descriptors.push(gone("/tmp/b (deleted)", 300));
-    assert_eq!(ghost_bytes(&processes), 305);
+    for (link, storage) in
+        [("/a", Storage::Tmpfs), ("/b", Storage::HugePages), ("/c", Storage::WritableLayer)]
+    {
+        processes[0].descriptors.push(Descriptor { storage, ..gone(link, 1 << 30) });
+    }
+    let expected =
+        UnlinkedBytes { memory: 70 + (1 << 30), huge_pages: 1 << 30, writable_layer: 1 << 30, ghosts: 305 };
+    assert_eq!(unlinked_bytes(&processes), expected);
 }
 
 #[test]
 fn oversized_deleted_files_block() {
     let gone = |bytes| Descriptor { deleted_bytes: Some(bytes), ..open("/tmp/big (deleted)") };
     check_descriptor(gone(256 << 20), None);
+    check_descriptor(Descriptor { storage: Storage::WritableLayer, ..gone(1 << 30) }, None);
     check_descriptor(
         gone((256 << 20) + 1),
         Some("the deleted file /tmp/big of 268435457 bytes, which exceeds"),
     );
-    let mapping =
-        |link: &str, deleted_bytes| Mapping { link: link.into(), inode: 1, deleted_bytes, device: None };
+    let mapping = |link: &str, deleted_bytes| Mapping {
+        link: link.into(),
+        inode: 1,
+        deleted_bytes,
+        storage: Storage::Other,
+        device: None,
+    };
     let mut facts = container(vec![gone(300 << 20)]);
     facts.processes[1].mappings = vec![
         mapping("/tmp/big (deleted)", Some(300 << 20)),

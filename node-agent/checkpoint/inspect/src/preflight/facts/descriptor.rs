@@ -11,8 +11,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FsWord, StatVfsMountFlags, statfs, statvfs};
 use rustix::net::sockopt::{socket_domain, socket_protocol, socket_type};
 
-use super::{Device, MemoryBudget, deleted_bytes, device};
-use crate::preflight::database;
+use super::{Device, MemoryBudget, Storage, deleted_bytes, device};
 use crate::preflight::deferred::DeferAcceptListener;
 use checkpoint_fixups::{locks, sockets, watches};
 use checkpoint_process::bounded;
@@ -35,6 +34,7 @@ pub(in crate::preflight) struct Descriptor {
     pub(in crate::preflight) file: (u64, u64),
     /// Disk usage of the file, if it was deleted.
     pub(in crate::preflight) deleted_bytes: Option<u64>,
+    pub(in crate::preflight) storage: Storage,
     /// Whether the file was deleted from a mount that is read-only in the container. CRIU can't recreate it
     /// there.
     pub(in crate::preflight) is_replaced: bool,
@@ -54,9 +54,6 @@ pub(in crate::preflight) struct Descriptor {
     pub(in crate::preflight) defer_accept: Option<DeferAcceptListener>,
     pub(in crate::preflight) is_unread_netlink: bool,
     pub(in crate::preflight) is_message_queue: bool,
-    /// Whether the file is an open SQLite database that a migration would break by changing its inode number
-    /// (see [`database`]).
-    pub(in crate::preflight) is_database: bool,
 }
 
 /// What the pre-migration (preflight) checks know about a socket.
@@ -114,6 +111,7 @@ pub(super) fn descriptors(
             mount: number(&info, "mnt_id").unwrap_or(0),
             file: (meta.dev(), meta.ino()),
             deleted_bytes: deleted_bytes(&meta),
+            storage: Storage::of(&entry.path(), &meta),
             is_replaced: meta.nlink() == 0
                 && statvfs(entry.path()).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY)),
             device: device(&meta),
@@ -127,7 +125,6 @@ pub(super) fn descriptors(
                 && duplicate.is_some_and(is_readable),
             is_message_queue: meta.is_file()
                 && statfs(entry.path()).is_ok_and(|system| system.f_type == MQUEUE_MAGIC),
-            is_database: database::would_break(pid, fd, &meta),
             locks: locks::LockEntry::parse_fdinfo(&info).collect(),
         });
     }

@@ -11,11 +11,14 @@ use super::Name;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "camelCase")]
 pub enum ProcessCondition {
-    /// The container's init process has changed its root to this directory.
+    /// The container's init process has changed its root to this directory, in which Dray can't create `/proc`.
     #[error(
-        "has changed its root directory to {0}: run the application as a child of a shell or of an init such as tini"
+        "has changed its root directory to {0}, which is deleted, read-only or on another mount: run the application with `init: true`"
     )]
     ChangedRoot(PathBuf),
+    /// The container's init process has changed its root directory, and there are zombies.
+    #[error("has called chroot, and its container has zombies: run the application with `init: true`")]
+    ZombiesInChroot,
     /// The process shares its address space with another process.
     #[error(
         "shares its address space with another process (CLONE_VM): wait for one of the processes to exit, or have the application use threads"
@@ -47,9 +50,9 @@ pub enum ProcessCondition {
     )]
     DeletedWatch(PathBuf),
     /// The process has this SQLite database open on a file system whose inode numbers change during a
-    /// migration.
+    /// migration, and there is no known way to tell it.
     #[error(
-        "has the SQLite database {0} open outside a volume, where a migration would change its inode number: store the database on a volume"
+        "has the SQLite database {0} open outside a volume, but not through a 64-bit SQLite library that Dray can tell its new inode number: store the database on a volume"
     )]
     Database(PathBuf),
     /// A client has connected to this port without sending data, and the listener's `TCP_DEFER_ACCEPT` period

@@ -1,12 +1,13 @@
 //! Records the state of a container's namespaces, whether or not any process uses that state.
 
+use dray_linux::mount_view::MountView;
 use dray_linux::mountinfo::{MountEntry, mounts};
 use std::io;
 use std::os::fd::OwnedFd;
 
 use rustix::fs::{Dir, FileType, Mode, OFlags, ResolveFlags, open, openat2, readlinkat};
 
-use crate::proc::ProcDir;
+use crate::proc::mountinfo;
 use crate::verify::container::Container;
 use crate::verify::ipc;
 use crate::verify::snapshot::{Snapshot, join_values};
@@ -24,7 +25,7 @@ pub(in crate::verify) const LINK: &str = "a link to ";
 /// the container's IPC and UTS namespaces, so it must exit afterwards.
 pub(super) fn enter_and_inspect(container: &Container) -> io::Result<Snapshot> {
     let mut seen = Snapshot::default();
-    record_mounts(&ProcDir::of(container.init)?.read("mountinfo")?, &mut seen);
+    record_mounts(&mountinfo(container.init)?, &mut seen);
     for path in UNTRANSFERRED_DIRS {
         // A container may lack the directory.
         directory(container.init, path).map_or(Ok(()), |dir| record_files(path, &dir, &mut seen))?;
@@ -47,7 +48,7 @@ fn record_mounts(mountinfo: &str, into: &mut Snapshot) {
 /// Opens a directory of the container, without following links.
 pub(in crate::verify) fn directory(init: i32, path: &str) -> io::Result<OwnedFd> {
     let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let root = open(format!("/proc/{init}/root"), flags, Mode::empty())?;
+    let root = open(MountView::of(init)?.root(), flags, Mode::empty())?;
     Ok(openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS)?)
 }
 

@@ -8,6 +8,7 @@ use crate::verify::container::{Container, Process};
 use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
 use checkpoint_process::sys::sched;
 
+pub(in crate::verify) const ROOT: &str = "the root directory";
 pub(in crate::verify) const COREDUMP_FILTER: &str = "coredump_filter";
 
 /// The default `coredump_filter` (core(5)).
@@ -46,7 +47,7 @@ pub(super) fn record(
 ) -> io::Result<()> {
     let subject = FactSubject::Process(process.id);
     into.record(Row::Directories, subject, "the working directory", dir.link("cwd")?);
-    into.record(Row::Directories, subject, "the root directory", dir.link("root")?);
+    into.record(Row::Directories, subject, ROOT, dir.link("root")?);
     into.record(Row::Names, subject, "the program", dir.mapped("exe")?);
     for name in ["oom_score_adj", "personality"] {
         into.record(Row::Scheduling, subject, name, dir.read(name)?.trim());

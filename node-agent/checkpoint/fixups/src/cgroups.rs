@@ -1,0 +1,256 @@
+//! Preserves the cgroups that a container has created below its own, as systemd does for each unit.
+//!
+//! ```text
+//! dump:    container is frozen ─► record cgroups, settings and members ─► dump manifest
+//! restore: create the cgroups ─► CRIU restores all processes in init's ─► move them ─► apply the settings
+//! ```
+//!
+//! The record is untrusted. It can only do what the container could: nothing is written to its own cgroup except
+//! the controllers for its children.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::{Component, Path, PathBuf};
+
+use rustix::fs::{XattrFlags, fstatfs, getxattr, listxattr, setxattr};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+
+use checkpoint_memory::dirty::process::container_pid;
+use checkpoint_memory::dirty::processes;
+use checkpoint_process::freezer::Freezer;
+use dray_linux::cgroup;
+use dray_linux::error::{OsContext, OsError};
+use dray_linux::process::{descriptors, duplicate_fd, pidfd};
+
+/// The control files that are preserved, each with its default value.
+const SETTINGS: [(&str, &str); 16] = [
+    ("cgroup.max.depth", "max"),
+    ("cgroup.max.descendants", "max"),
+    ("cpu.weight", "100"),
+    ("cpu.idle", "0"),
+    ("cpu.max", "max 100000"),
+    ("cpu.max.burst", "0"),
+    ("io.weight", "default 100"),
+    ("memory.min", "0"),
+    ("memory.low", "0"),
+    ("memory.high", "max"),
+    ("memory.max", "max"),
+    ("memory.oom.group", "0"),
+    ("memory.swap.high", "max"),
+    ("memory.swap.max", "max"),
+    ("memory.zswap.max", "max"),
+    ("pids.max", "max"),
+];
+
+/// Control files that must have these values. A frozen process would never answer CRIU, and devices differ by node.
+const FIXED: [(&str, &str); 3] = [("cgroup.freeze", "0"), ("cgroup.type", "domain"), ("io.max", "")];
+
+/// systemd's default: 200 ms of stalls within 2 s (the kernel's psi.rst).
+const PRESSURE_TRIGGER: &[u8] = b"some 200000 2000000\0";
+
+/// The number of user IDs that a container has on the host.
+const CONTAINER_IDS: u32 = 1 << 16;
+/// Maximum size of a cgroup's list of extended attributes, and of each value. systemd's are a few bytes.
+const ATTRIBUTE_BYTES_MAX: usize = 256;
+
+/// A container's own cgroup and those below it, parents first. Empty unless the cgroup is delegated to the container.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CgroupTree(Vec<Subgroup>);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Subgroup {
+    /// Relative to the container's cgroup, and empty for that one.
+    path: PathBuf,
+    /// The controllers that are enabled for the children.
+    controllers: Vec<String>,
+    /// The [`SETTINGS`] that aren't at their defaults.
+    settings: BTreeMap<String, String>,
+    /// The user and group of the directory (`.`) and its files, unless both are root, as offsets from root's host ID.
+    owners: BTreeMap<String, [u32; 2]>,
+    attributes: BTreeMap<String, Vec<u8>>,
+    /// PIDs in the container's PID namespace.
+    processes: Vec<u32>,
+}
+
+/// Returns a control file whose value keeps the container from migrating, relative to its cgroup.
+pub fn unsupported(freezer: &Freezer) -> io::Result<Option<PathBuf>> {
+    if owner(freezer)?.is_none() {
+        return Ok(None);
+    }
+    let all = cgroup::processes(freezer.dir())?;
+    let mut files =
+        all.iter().skip(1).flat_map(|(dir, _)| FIXED.map(|(name, value)| (dir.join(name), value)));
+    let found = files.find(|(file, value)| fs::read_to_string(file).is_ok_and(|text| text.trim() != *value));
+    // The kernel reports a cgroup as frozen once its children are, whatever its own processes are doing.
+    let has_both = |pair: &&[(PathBuf, Vec<i32>)]| !pair[0].1.is_empty() && pair[1].0.starts_with(&pair[0].0);
+    let inner = || Some(all.windows(2).find(has_both)?[0].0.join("cgroup.procs"));
+    let found = found.map(|(file, _)| file).or_else(inner);
+    Ok(found.and_then(|file| Some(file.strip_prefix(freezer.dir()).ok()?.to_owned())))
+}
+
+/// Whether a container manages the cgroups below its own.
+pub fn is_delegated(freezer: &Freezer) -> bool {
+    !matches!(owner(freezer), Ok(None))
+}
+
+/// Returns the host ID of the container's root user, if the cgroup is delegated to it.
+fn owner(freezer: &Freezer) -> io::Result<Option<u32>> {
+    Ok(Some(fs::metadata(freezer.dir())?.uid()).filter(|uid| *uid != 0 && freezer.is_unified()))
+}
+
+impl CgroupTree {
+    /// Records the cgroups of a frozen container.
+    pub fn record(freezer: &Freezer) -> io::Result<Self> {
+        let Some(root) = owner(freezer)? else { return Ok(Self::default()) };
+        let record = |(dir, pids): (PathBuf, Vec<i32>)| {
+            let path = dir.strip_prefix(freezer.dir()).map_err(io::Error::other)?.to_owned();
+            let is_top = dir == freezer.dir();
+            let controllers = fs::read_to_string(dir.join("cgroup.subtree_control"))?;
+            Ok(Subgroup {
+                path,
+                controllers: controllers.split_whitespace().map(str::to_owned).collect(),
+                settings: if is_top { BTreeMap::new() } else { settings(&dir) },
+                owners: if is_top { BTreeMap::new() } else { owners(&dir, root)? },
+                attributes: attributes(&dir)?,
+                processes: pids.into_iter().filter_map(|pid| container_pid(pid).ok()?).collect(),
+            })
+        };
+        cgroup::processes(freezer.dir())?.into_iter().map(record).collect::<io::Result<_>>().map(Self)
+    }
+
+    /// Creates the cgroups below a container's, which has no processes yet.
+    pub fn create(&self, freezer: &Freezer) -> Result<(), OsError> {
+        if self.0.is_empty() {
+            return Ok(());
+        }
+        let root = owner(freezer).and_then(|root| root.ok_or(io::ErrorKind::PermissionDenied.into()));
+        let root = root.context("restore cgroups in a container without `systemd: true`")?;
+        if self.0.len() > cgroup::DESCENDANTS_MAX + 1 || self.0.iter().skip(1).any(Subgroup::is_top) {
+            return Err(OsError::new("restore the container's cgroups", io::ErrorKind::InvalidData));
+        }
+        let create = |one: &Subgroup| {
+            one.create(freezer.dir(), root)
+                .context(format_args!("restore the cgroup /{}", one.path.display()))
+        };
+        self.0.iter().try_for_each(create)
+    }
+
+    /// Returns the cgroup of the container's init, relative to the container's.
+    pub fn of_init(&self) -> &Path {
+        self.0.iter().find(|one| one.processes.contains(&1)).map_or(Path::new(""), |one| &one.path)
+    }
+
+    /// Moves the restored processes from init's cgroup to their own, and applies the settings.
+    pub fn populate(&self, freezer: &Freezer) -> Result<(), OsError> {
+        if self.0.is_empty() {
+            return Ok(());
+        }
+        let mut restored =
+            processes(freezer).map_err(io::Error::other).context("list the restored processes")?;
+        let write = |one: &Subgroup, name: &str, value: &str| {
+            fs::write(freezer.dir().join(&one.path).join(name), value)
+                .context(format_args!("restore {name} of the cgroup /{}", one.path.display()))
+        };
+        restored.values().try_for_each(|pid| arm_pressure_files(*pid)).context("arm a pressure file")?;
+        let init = self.of_init();
+        for one in self.0.iter().filter(|one| one.path != init) {
+            let mut pids = one.processes.iter().filter_map(|process| restored.remove(process));
+            pids.try_for_each(|pid| write(one, "cgroup.procs", &pid.to_string()))?;
+        }
+        for one in self.0.iter().filter(|one| !one.is_top()) {
+            let mut settings = SETTINGS.iter().filter_map(|(name, _)| one.settings.get_key_value(*name));
+            settings.try_for_each(|(name, value)| write(one, name, value))?;
+        }
+        Ok(())
+    }
+}
+
+impl Subgroup {
+    fn is_top(&self) -> bool {
+        self.path.as_os_str().is_empty()
+    }
+
+    fn create(&self, top: &Path, root: u32) -> io::Result<()> {
+        let is_valid = self.path.components().all(|part| matches!(part, Component::Normal(_)))
+            && self.owners.values().flatten().all(|id| *id < CONTAINER_IDS)
+            && self.controllers.len() + self.attributes.len() < ATTRIBUTE_BYTES_MAX
+            && self.attributes.keys().all(|name| name.starts_with("user."));
+        if !is_valid {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        let dir = top.join(&self.path);
+        if !self.is_top() {
+            fs::create_dir(&dir)?;
+            for name in names(&dir)? {
+                let [user, group] = self.owners.get(&name).copied().unwrap_or_default();
+                chown(dir.join(name), Some(root + user), Some(root + group))?;
+            }
+        }
+        for controller in &self.controllers {
+            let lacking =
+                |_| io::Error::other(format!("this node's cgroup v2 has no {controller} controller"));
+            fs::write(dir.join("cgroup.subtree_control"), format!("+{controller}")).map_err(lacking)?;
+        }
+        let mut attributes = self.attributes.iter();
+        Ok(attributes.try_for_each(|(name, value)| setxattr(&dir, name, value, XattrFlags::empty()))?)
+    }
+}
+
+/// Gives a restored process's open pressure files a trigger, without which poll(2) reports an error forever and systemd
+/// spins. The kernel doesn't show what the original trigger was.
+fn arm_pressure_files(pid: i32) -> io::Result<()> {
+    for fd in descriptors(pid, |link| link.extension().is_some_and(|extension| extension == "pressure"))? {
+        let file = duplicate_fd(pidfd(pid)?, fd)?;
+        if fstatfs(&file)?.f_type == libc::CGROUP2_SUPER_MAGIC {
+            match rustix::io::pwrite(&file, PRESSURE_TRIGGER, 0) {
+                // The file is read-only, or shared with another descriptor.
+                Ok(_) | Err(Errno::BADF | Errno::SPIPE | Errno::BUSY) => {}
+                Err(cause) => return Err(cause.into()),
+            }
+        }
+    }
+    Ok(())
+}
+
+fn settings(dir: &Path) -> BTreeMap<String, String> {
+    let changed = |(name, default): (&str, &str)| {
+        // The file exists only if its controller is enabled.
+        let value = fs::read_to_string(dir.join(name)).ok()?;
+        (value.trim() != default).then(|| (name.to_owned(), value))
+    };
+    SETTINGS.into_iter().filter_map(changed).collect()
+}
+
+fn owners(dir: &Path, root: u32) -> io::Result<BTreeMap<String, [u32; 2]>> {
+    let mut owners = BTreeMap::new();
+    for name in names(dir)? {
+        let file = fs::metadata(dir.join(&name))?;
+        let ids = [file.uid(), file.gid()].map(|id| id.saturating_sub(root));
+        owners.extend((ids != [0, 0]).then_some((name, ids)));
+    }
+    Ok(owners)
+}
+
+/// Lists `.` and a cgroup's control files.
+fn names(dir: &Path) -> io::Result<Vec<String>> {
+    let mut names = vec![".".to_owned()];
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        names.extend(entry.file_type()?.is_file().then(|| entry.file_name().to_string_lossy().into_owned()));
+    }
+    Ok(names)
+}
+
+fn attributes(dir: &Path) -> io::Result<BTreeMap<String, Vec<u8>>> {
+    let (mut list, mut value) = ([0; ATTRIBUTE_BYTES_MAX], [0; ATTRIBUTE_BYTES_MAX]);
+    let length = listxattr(dir, &mut list)?;
+    let names = String::from_utf8_lossy(&list[..length]);
+    let read = |name: &str| {
+        let length = getxattr(dir, name, &mut value)?;
+        Ok((name.to_owned(), value[..length].to_vec()))
+    };
+    names.split('\0').filter(|name| name.starts_with("user.")).map(read).collect()
+}

@@ -1,0 +1,111 @@
+//! Lets CRIU dump an init process that has called chroot(2).
+//!
+//! CRIU's code in that process looks for the container's procfs at `/proc`, and otherwise tries to mount one, which the
+//! process may not. It needs the real one only for zombies, so it gets a stub, which stays in the directory:
+//!
+//! ```text
+//! proc/self -> 1     proc/1/cgroup (empty)     proc/1/task/TID -> ..
+//! ```
+
+use std::collections::BTreeSet;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::{fs, io, thread};
+
+use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
+use rustix::fs::{
+    AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, StatVfsMountFlags, fstat, mkdirat, mknodat, open,
+    openat2, readlinkat, statat, statvfs, symlinkat, unlinkat,
+};
+use rustix::io::Errno;
+use rustix::thread::{capabilities, set_capabilities};
+
+use checkpoint_memory::dirty::process::container_pid;
+use dray_linux::mount_view::MountView;
+
+const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC);
+/// Maximum number of the links of an earlier dump that are examined. The container can add any number.
+const STALE_LINKS_MAX: usize = 4096;
+
+/// Whether a process may have another root directory than its container.
+pub fn is_chrooted(pid: i32) -> bool {
+    !fs::read_link(format!("/proc/{pid}/root")).is_ok_and(|root| root.as_os_str() == "/")
+}
+
+/// Returns the root directory of a chrooted process if it can't take the stub. It must be in the writable layer, which
+/// nobody else changes.
+pub fn unsupported_root(init: i32) -> io::Result<Option<PathBuf>> {
+    if !is_chrooted(init) {
+        return Ok(None);
+    }
+    let link = format!("/proc/{init}/root");
+    let root = fs::read_link(&link)?;
+    let is_usable = fs::metadata(&link)?.dev() == fs::metadata(MountView::of(init)?.root())?.dev()
+        && !statvfs(&link)?.f_flag.contains(StatVfsMountFlags::RDONLY)
+        && !root.as_os_str().as_encoded_bytes().ends_with(b" (deleted)");
+    Ok((!is_usable).then_some(root))
+}
+
+/// Creates or repairs the stub, if the frozen init process needs one. A FIFO in it would block CRIU forever.
+pub fn ensure_proc_stub(init: i32) -> io::Result<()> {
+    if !is_chrooted(init) {
+        return Ok(());
+    }
+    if unsupported_root(init)?.is_some() {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
+    let tids = fs::read_dir(format!("/proc/{init}/task"))?.flatten();
+    let tids = tids
+        .filter_map(|thread| container_pid(thread.file_name().to_str()?.parse().ok()?).ok()?)
+        .map(|tid| tid.to_string());
+    let (root, tids): (_, BTreeSet<String>) =
+        (open(format!("/proc/{init}/root"), DIRECTORY, Mode::empty())?, tids.collect());
+    let as_owner = || {
+        // The node's root user has no ID on the container's file systems. These calls affect only this thread.
+        let (owner, privileges) = (fstat(&root)?, capabilities(None)?);
+        setfsgid(Gid::from_raw(owner.st_gid));
+        setfsuid(Uid::from_raw(owner.st_uid));
+        set_capabilities(None, privileges)?;
+        create_stub(&root, &tids)
+    };
+    let created = thread::scope(|scope| {
+        thread::Builder::new().spawn_scoped(scope, as_owner).map(|thread| thread.join())
+    });
+    Ok(created?.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?)
+}
+
+fn create_stub(root: &OwnedFd, tids: &BTreeSet<String>) -> Result<(), Errno> {
+    let proc = ensure_directory(root, "proc")?;
+    let process = ensure_directory(&proc, "1")?;
+    let threads = ensure_directory(&process, "task")?;
+    ensure_link(&proc, "self", "1")?;
+    let cgroup = statat(&process, "cgroup", AtFlags::SYMLINK_NOFOLLOW);
+    if !cgroup.is_ok_and(|file| FileType::from_raw_mode(file.st_mode).is_file() && file.st_size == 0) {
+        let _absent = unlinkat(&process, "cgroup", AtFlags::empty());
+        mknodat(&process, "cgroup", FileType::RegularFile, Mode::from_raw_mode(0o444), 0)?;
+    }
+    for link in Dir::read_from(&threads)?.flatten().take(STALE_LINKS_MAX) {
+        if link.file_type() == FileType::Symlink && !tids.contains(&*link.file_name().to_string_lossy()) {
+            unlinkat(&threads, link.file_name(), AtFlags::empty())?;
+        }
+    }
+    tids.iter().try_for_each(|tid| ensure_link(&threads, tid, ".."))
+}
+
+fn ensure_directory(parent: &OwnedFd, name: &str) -> Result<OwnedFd, Errno> {
+    match mkdirat(parent, name, Mode::from_raw_mode(0o555)) {
+        Ok(()) | Err(Errno::EXIST) => {
+            openat2(parent, name, DIRECTORY, Mode::empty(), ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV)
+        }
+        Err(cause) => Err(cause),
+    }
+}
+
+fn ensure_link(dir: &OwnedFd, name: &str, target: &str) -> Result<(), Errno> {
+    if readlinkat(dir, name, []).is_ok_and(|found| found.as_bytes() == target.as_bytes()) {
+        return Ok(());
+    }
+    let _absent = unlinkat(dir, name, AtFlags::empty());
+    symlinkat(target, dir, name)
+}

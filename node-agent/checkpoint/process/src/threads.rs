@@ -1,0 +1,51 @@
+//! Spreads the work of a freeze over threads.
+
+use std::io;
+use std::num::NonZero;
+use std::panic::resume_unwind;
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::thread::{self, JoinHandle};
+
+/// Maximum number of threads that work on one container.
+pub const THREADS_MAX: usize = 8;
+
+/// A job that runs on a background thread, concurrently with CRIU.
+#[derive(Debug)]
+pub struct BackgroundJob<T>(io::Result<JoinHandle<io::Result<T>>>);
+
+impl<T: Send + 'static> BackgroundJob<T> {
+    /// Starts the job. A failure to do so is reported by [`BackgroundJob::join`].
+    pub fn spawn(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Self {
+        Self(thread::Builder::new().name("freeze-job".to_owned()).spawn(work))
+    }
+
+    /// Waits for the job's result.
+    pub fn join(self) -> io::Result<T> {
+        self.0?.join().unwrap_or_else(|panic| resume_unwind(panic))
+    }
+}
+
+/// Calls `work` for each item, on this thread and on up to one more per further CPU. Returns the results in item order.
+pub fn map_in_parallel<T: Send, R: Send>(
+    items: impl IntoIterator<Item = T, IntoIter: ExactSizeIterator + Send>,
+    work: impl Fn(T) -> R + Sync,
+) -> Vec<R> {
+    static CPUS: OnceLock<usize> = OnceLock::new();
+    let cpus = *CPUS.get_or_init(|| thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX));
+    let items = items.into_iter();
+    let (threads, pending) = (items.len().min(cpus), Mutex::new(items.enumerate()));
+    let next = || pending.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let drain = || std::iter::from_fn(next).map(|(at, item)| (at, work(item))).collect::<Vec<_>>();
+    let mut results = thread::scope(|scope| {
+        // A thread that can't be spawned only makes the work slower.
+        let helpers: Vec<_> =
+            (1..threads).flat_map(|_| thread::Builder::new().spawn_scoped(scope, drain)).collect();
+        let mut results = drain();
+        for helper in helpers {
+            results.extend(helper.join().unwrap_or_else(|panic| resume_unwind(panic)));
+        }
+        results
+    });
+    results.sort_unstable_by_key(|(at, _)| *at);
+    results.into_iter().map(|(_, result)| result).collect()
+}

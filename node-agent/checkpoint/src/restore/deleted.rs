@@ -1,0 +1,48 @@
+//! Hands a container's pre-copied deleted files to CRIU, and does for them what CRIU does for those that it creates.
+
+use std::fs::{self, File, FileTimes};
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use super::memfds::set_attributes;
+use super::{RestoreError, RestoreSpec};
+use checkpoint_criu::ghosts::{self, Ghost};
+use checkpoint_criu::memfds::MemfdAttributes;
+use checkpoint_memory::pages::{MemfdKind, ReceivedMemfd};
+use dray_linux::error::OsContext;
+
+/// Patches the images, which are validated afterwards. Each deleted file is in the root of its mount under a temporary
+/// name, which this removes.
+pub(super) fn hand_over(spec: &RestoreSpec, received: &[ReceivedMemfd]) -> Result<(), RestoreError> {
+    for ReceivedMemfd { origin, .. } in received {
+        let MemfdKind::Deleted { mount } = &origin.kind else { continue };
+        let staged =
+            spec.mounts.iter().find(|other| other.path == *mount).map_or(&spec.root, |other| &other.source);
+        let (name, id) = (origin.stand_in(), [origin.device, origin.inode]);
+        let file = staged.join(&name);
+        // CRIU makes a ghost for each use of a file whose inode number has more than 32 bits.
+        let same = ghosts::list(&spec.images)?.into_iter().filter(|ghost| ghost.id == id);
+        for (ghost, size) in same.filter_map(|ghost| Some((ghost, ghost.size?))) {
+            complete(&file, &ghost, size, spec).context("set the size, owner and times of a deleted file")?;
+            for suffix in ghosts::use_stand_ins(&spec.images, &ghost, &mount.join(&name))? {
+                fs::hard_link(&file, staged.join(format!("{name}{suffix}"))).path_context("link", &file)?;
+            }
+        }
+        fs::remove_file(&file).path_context("remove", &file)?;
+    }
+    Ok(())
+}
+
+fn complete(path: &Path, ghost: &Ghost, size: u64, spec: &RestoreSpec) -> io::Result<()> {
+    let file = File::options().write(true).custom_flags(libc::O_NOFOLLOW).open(path)?;
+    let Ghost { uid, gid, mode, times, .. } = *ghost;
+    set_attributes(file.as_fd(), MemfdAttributes { uid, gid, mode, size, seals: 0 }, spec)?;
+    let [accessed, modified] = times.map(|[seconds, microseconds]| {
+        let since = Duration::from_secs(seconds).saturating_add(Duration::from_micros(microseconds));
+        SystemTime::UNIX_EPOCH.checked_add(since).unwrap_or(SystemTime::UNIX_EPOCH)
+    });
+    file.set_times(FileTimes::new().set_accessed(accessed).set_modified(modified))
+}

@@ -1,0 +1,85 @@
+//! Lists and removes a cgroup's subtree, which its processes may be changing. Cgroup names have no length limit, so the
+//! walk uses descriptors instead of paths.
+
+use std::ffi::{CStr, CString, OsStr};
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, RawDir, fstat, openat, unlinkat};
+
+/// Maximum number of cgroups that a container may create. systemd has one per unit and login session.
+pub const DESCENDANTS_MAX: usize = 512;
+/// Maximum nesting of those cgroups.
+pub const DEPTH_MAX: usize = 16;
+
+/// Returns a cgroup and all cgroups below it, parents first, each with its processes.
+pub fn processes(top: &Path) -> io::Result<Vec<(PathBuf, Vec<i32>)>> {
+    let mut found = Vec::new();
+    collect(&open_dir(CWD, top)?, top, &mut found)?;
+    Ok(found)
+}
+
+/// Removes a cgroup and those below it, which must have no processes. Succeeds if it doesn't exist.
+pub fn remove(top: &Path) -> io::Result<()> {
+    remove_at(CWD, &CString::new(top.as_os_str().as_bytes())?)
+}
+
+/// Whether the error means that the cgroup no longer exists. The kernel returns `ENODEV` if it was removed while the
+/// file was open or being opened.
+pub fn is_gone(cause: &io::Error) -> bool {
+    cause.kind() == io::ErrorKind::NotFound || cause.raw_os_error() == Some(libc::ENODEV)
+}
+
+fn collect(dir: &OwnedFd, path: &Path, found: &mut Vec<(PathBuf, Vec<i32>)>) -> io::Result<()> {
+    found.push((path.to_owned(), members(dir)?));
+    for name in children(dir)? {
+        let path = path.join(OsStr::from_bytes(name.to_bytes()));
+        unless_gone(open_dir(dir, &name).and_then(|child| collect(&child, &path, found)))?;
+    }
+    Ok(())
+}
+
+fn remove_at(parent: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
+    let remove = || unless_gone(unlinkat(parent, name, AtFlags::REMOVEDIR).map_err(Into::into));
+    remove().or_else(|_has_children_or_processes| {
+        let dir = open_dir(parent, name)?;
+        children(&dir)?.iter().try_for_each(|child| remove_at(dir.as_fd(), child))?;
+        remove()
+    })
+}
+
+fn unless_gone(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|cause| if is_gone(&cause) { Ok(()) } else { Err(cause) })
+}
+
+fn open_dir(parent: impl AsFd, name: impl rustix::path::Arg) -> io::Result<OwnedFd> {
+    Ok(openat(parent, name, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?)
+}
+
+fn members(dir: &OwnedFd) -> io::Result<Vec<i32>> {
+    match io::read_to_string(File::from(openat(dir, "cgroup.procs", OFlags::CLOEXEC, Mode::empty())?)) {
+        // The processes of a threaded cgroup are listed in its parent.
+        Err(cause) if cause.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(Vec::new()),
+        text => Ok(text?.lines().filter_map(|line| line.parse().ok()).collect()),
+    }
+}
+
+fn children(dir: &OwnedFd) -> io::Result<Vec<CString>> {
+    let mut found = Vec::new();
+    // Each subdirectory adds a link, and most cgroups have none.
+    if fstat(dir)?.st_nlink > 2 {
+        // `Dir` starts with a buffer that is too small for a long name, and wouldn't grow it.
+        let (listed, mut buffer) = (open_dir(dir, ".")?, Vec::with_capacity(2 * libc::PATH_MAX as usize));
+        let mut entries = RawDir::new(listed, buffer.spare_capacity_mut());
+        while let Some(entry) = entries.next() {
+            let entry = entry?;
+            let is_child =
+                entry.file_type() == FileType::Directory && ![c".", c".."].contains(&entry.file_name());
+            found.extend(is_child.then(|| entry.file_name().to_owned()));
+        }
+    }
+    Ok(found)
+}
