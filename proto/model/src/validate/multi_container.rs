@@ -24,24 +24,26 @@ pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) 
         let found = &mut found.within(template.container_path(i));
         check_dependencies(found, template, i);
         check_rseq(found, template, container);
+        if container.systemd {
+            check_systemd(found, template);
+        }
         if all.len() == 1 {
             continue;
         }
         let problem = format!("must be at most {CONTAINER_NAME_MAX} characters in a multi-container task");
         found.check(container.name.len() <= CONTAINER_NAME_MAX, "name", problem);
-        let problem = "can't be set with `shareProcessNamespace`: systemd needs a PID namespace of its own";
-        found.check(!(container.systemd && template.share_process_namespace), "systemd", problem);
-        let problem = "can't be set with a `cpuBaseline`, which systemd doesn't pass on to its services";
-        found.check(
-            !container.systemd || crate::is_default(&template.cpu_baseline.unwrap_or_default()),
-            "systemd",
-            problem,
-        );
         if container.is_init {
             check_init(found, container);
         }
         all[..i].iter().for_each(|earlier| check_pair(found, container, earlier));
     }
+}
+
+fn check_systemd(found: &mut Violations<'_>, template: &Template) {
+    let problem = "can't be set with `shareProcessNamespace`: systemd needs a PID namespace of its own";
+    found.check(!template.share_process_namespace, "systemd", problem);
+    let problem = "can't be set with a `cpuBaseline`, which systemd doesn't pass on to its services";
+    found.check(crate::is_default(&template.cpu_baseline.unwrap_or_default()), "systemd", problem);
 }
 
 /// rseq(2) weakens the sandbox, so it needs the consent of whoever labels the nodes.

@@ -67,6 +67,33 @@ fn verification_accepts_common_applications() -> Result<()> {
 }
 
 #[test]
+fn cluster_cpu_baseline_applies_unless_the_workload_has_its_own() -> Result<()> {
+    with_cluster("baseline", TWO_NODES, |cluster| {
+        cluster.import("busybox")?;
+        cluster.configure("scheduler-1", "cpu_baseline = 'x86-64-v2'")?;
+        let apply = |name: &str, baseline: Option<&str>, systemd: bool| {
+            let container = json!({"image": "busybox:1", "command": ["sleep", "600"], "systemd": systemd});
+            let template = json!({"cpuBaseline": baseline, "containers": [container]});
+            let (metadata, spec) = (json!({"name": name}), json!({"template": template}));
+            let manifest =
+                json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": metadata, "spec": spec});
+            cluster.apply(&manifest.to_string())
+        };
+        for (name, baseline, systemd) in
+            [("default", None, false), ("own", Some("native"), false), ("system", None, true)]
+        {
+            wait::until_ok("the scheduler", WAIT_TIMEOUT, || apply(name, baseline, systemd))?;
+            let read = || cluster.ctl(&["exec", &format!("{name}-0"), "--", "cat", "/proc/1/environ"]);
+            let env = wait::until("the task", WAIT_TIMEOUT, || read().map(Some))?;
+            ensure!(env.contains("-AVX2") == (name == "default"), "{name}: {env}");
+        }
+        let refusal = format!("{:?}", apply("both", Some("x86-64-v3"), true));
+        ensure!(refusal.contains("can't be set with a `cpuBaseline`"), "{refusal}");
+        Ok(())
+    })
+}
+
+#[test]
 fn sqlite_keeps_writing_and_locking_wherever_its_files_are() -> Result<()> {
     with_cluster("sqlite", TWO_NODES, |cluster| {
         cluster.import("python")?;
