@@ -16,6 +16,7 @@ use container_checkpoint::inject::{self, InjectError};
 use container_checkpoint::preflight::inspect;
 use container_checkpoint::{DumpHooks, ExcludedMemory, PostDumpAction, dump};
 use fixture::{Container, criu, workload};
+use nix::mount::{MsFlags, mount, umount};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 
 /// Not a test: the entry point when this binary runs as the container's workload.
@@ -148,8 +149,23 @@ fn unsupported_files_devices_and_mounts_are_blockers() {
     };
     assert_blocked("device", "the device /data/fuse", &fuse);
     assert_blocked("detached", "outside the container", &nothing);
-    assert_blocked("huge", "the deleted file /data/big of 269484032 bytes", &nothing);
     assert_blocked("ramfs", "the mount at /tmp/ram has unsupported type ramfs", &nothing);
+}
+
+/// The limit is Dray's, and bounds the freeze. It applies only where the file can't be pre-copied.
+#[test]
+fn huge_deleted_file_is_a_blocker_unless_it_is_in_memory() {
+    let ramfs = |data: &Path| {
+        umount(data).unwrap();
+        mount(Some("ramfs"), data, Some("ramfs"), MsFlags::empty(), Some("mode=777")).unwrap();
+    };
+    let blockers = |prepare: &dyn Fn(&Path)| {
+        let container = Container::holding("huge", prepare);
+        let report = inspect(container.init, &container.freezer(), &[workload::DATA.into()]).unwrap();
+        report.blockers.iter().map(ToString::to_string).collect::<String>()
+    };
+    assert!(blockers(&ramfs).contains("the deleted file /data/big of 269484032 bytes"));
+    assert_eq!(blockers(&nothing), "");
 }
 
 #[test]

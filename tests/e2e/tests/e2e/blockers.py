@@ -117,11 +117,11 @@ def closed_sender():
     kept.append(receiver)
 
 
-def database(path="/tmp/rows.db"):
-    """Open for writing, but not through SQLite."""
-    database = sqlite3.connect(path)
+def database():
+    """Open for writing in a process without SQLite."""
+    database = sqlite3.connect(path := "/tmp/rows.db")
     database.execute("create table rows(number)"), database.close()
-    kept.append(open(path, "r+b"))
+    os.posix_spawn("/bin/sleep", ["sleep", "9999"], {}, file_actions=[(os.POSIX_SPAWN_OPEN, 9, path, os.O_RDWR, 0)])
 
 
 def databases():
@@ -133,6 +133,9 @@ def databases():
     # The same numbers as the application's own data, which must stay.
     numbers = [list(os.stat(path)[1:3][::-1]) for path in old]
     copies, empty = [(ctypes.c_uint64 * 2)(*pair) for pair in numbers], connect("/tmp/empty.db")
+    # A database that bypasses the built-in VFS, like Chromium's caches, is no blocker.
+    connect("/tmp/raw.db").execute("create table rows(number)").connection.close()
+    kept.append(open("/tmp/raw.db", "r+b"))
     for count in itertools.count():
         for path, database in old.items():
             database.execute("begin immediate").execute("insert into rows values (?)", [count])
@@ -244,8 +247,8 @@ def watch_in_volume():
 
 
 def in_volume():
-    database("/data/rows.db")
-    rows = kept[-1]
+    rows = sqlite3.connect("/data/rows.db")
+    rows.execute("create table rows(number)")
     while True:
         rows.executescript("pragma synchronous=off; insert into rows values(1)")
         yield

@@ -263,8 +263,8 @@ fn failed_step_on_either_side_rolls_back() -> Result<()> {
     })
 }
 
-/// Script that holds open a deleted file larger than CRIU's ghost file limit.
-const UNDUMPABLE_SCRIPT: &str = "dd if=/dev/zero of=/tmp/big bs=1M count=300 2>/dev/null; exec 3</tmp/big; rm /tmp/big; \
+/// Script that holds a database open for writing, without an SQLite that Dray knows.
+const UNDUMPABLE_SCRIPT: &str = "printf 'SQLite format 3' | dd of=/tmp/db conv=sync 2>/dev/null; exec 3<>/tmp/db; \
     trap 'exit 0' TERM; n=0; while true; do n=$((n+1)); echo count $n; sleep 0.1; done";
 
 #[test]
@@ -279,7 +279,7 @@ fn undumpable_task_aborts_with_reason() -> Result<()> {
         let migration = cluster.wait_for_migration(&cluster.migrate("held-0", &target)?)?;
         expect_phase(&migration, "aborted")?;
         ensure!(
-            migration.failure.contains("limit for deleted files"),
+            migration.failure.contains("the SQLite database /tmp/db"),
             "{:?} doesn't name the file",
             migration.failure
         );
