@@ -217,6 +217,9 @@ impl PreparedRestore {
             Some(security) => validation::validate_images(&self.spec, security, &locks)?,
             None => BTreeSet::new(),
         };
+        if !is_x86_feature_detected!("xsave") {
+            checkpoint_criu::registers::remove_xsave(&self.spec.images)?;
+        }
         clear_parent_death_signals(&self.spec.images)?;
         let (memfds, seals) =
             memfds::hand_over(&self.spec, self.pid().cast_signed(), std::mem::take(&mut self.memfds))?;

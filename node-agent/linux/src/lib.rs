@@ -11,3 +11,6 @@ pub mod mount_view;
 pub mod mountinfo;
 pub mod perf;
 pub mod process;
+
+/// The number of host UIDs, and of GIDs, that each container has.
+pub const IDS_PER_CONTAINER: u32 = 1 << 16;

@@ -16,11 +16,16 @@ pub struct MountView {
     thread: Option<(Sender<()>, JoinHandle<()>)>,
 }
 
+/// Whether a process may have another root directory than its mount namespace.
+pub fn is_chrooted(pid: i32) -> bool {
+    !fs::read_link(format!("/proc/{pid}/root")).is_ok_and(|root| root == Path::new("/"))
+}
+
 impl MountView {
     /// Returns a view of the mount namespace of a process.
     pub fn of(pid: i32) -> io::Result<Self> {
         let dir = PathBuf::from(format!("/proc/{pid}"));
-        if fs::read_link(dir.join("root"))? == Path::new("/") {
+        if !is_chrooted(pid) {
             return Ok(Self { dir, thread: None });
         }
         let (namespace, (report, entered), (stop, stopped)) =

@@ -38,7 +38,7 @@ impl IdMap {
     /// Creates the default user namespace mapping of 65536 UIDs and GIDs, starting at host ID `base`.
     #[must_use]
     pub fn at(base: u32) -> Self {
-        Self { base, size: 65536, high: [0; Self::HIGH_MAX] }
+        Self { base, size: dray_linux::IDS_PER_CONTAINER, high: [0; Self::HIGH_MAX] }
     }
 
     /// Also maps up to [`Self::HIGH_MAX`] of the container UIDs and GIDs in `ids` that are above the regular

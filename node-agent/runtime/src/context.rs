@@ -10,7 +10,7 @@ use crate::bundle::Bundle;
 use crate::mounts::{MountKind, MountPlan, plan_mounts};
 use crate::process::capability_set;
 use crate::protocol::{Refusal, refused};
-use crate::security::SeccompFilter;
+use crate::security::{SeccompFilter, allows_rseq};
 
 /// Returns the security context that the container would get if it were started on this node.
 pub(crate) fn security_context(bundle: &Bundle) -> Result<RestoreSecurityContext, Refusal> {
@@ -25,6 +25,7 @@ pub(crate) fn security_context(bundle: &Bundle) -> Result<RestoreSecurityContext
         ids: bundle.idmap.map(|map| map.extents()).unwrap_or_default(),
         capabilities: bounding.iter().map(caps::Capability::bitmask).sum(),
         no_new_privileges: process.no_new_privileges() == Some(true),
+        allows_rseq: bundle.seccomp().is_none_or(allows_rseq),
         filters: Vec::from_iter(filter.unwrap_or_default().to_bytes()),
         open_files: open_files.map_or(u64::MAX, PosixRlimit::hard),
         read_only_root: spec.root().as_ref().is_some_and(|root| root.readonly() == Some(true)),

@@ -7,7 +7,7 @@ use oci_spec::runtime::{Capabilities, Capability};
 
 pub(crate) use filter::{SeccompError, SeccompFilter};
 pub use profile::default_seccomp;
-pub(crate) use profile::{with_rseq, without_pidfds};
+pub(crate) use profile::{allows_rseq, with_rseq, without_pidfds};
 
 /// The default capabilities of a container in its user namespace. These are Docker's defaults minus `MKNOD`
 /// (could create host devices without a user namespace), `AUDIT_WRITE` (could write to the host's audit log)

@@ -15,6 +15,7 @@ use container_checkpoint::pages::{MemfdKind, SealedStore};
 use container_checkpoint::preflight::TargetRequirements;
 use container_runtime::MountBacking;
 use container_volume::BlockReceiver;
+use dray_linux::IDS_PER_CONTAINER;
 use dray_model::assignment::VolumeAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::spec::Verification;
@@ -25,8 +26,6 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown};
 use std::path::{Path, PathBuf};
 
-/// Number of UIDs, and of GIDs, in a container's ID range.
-const IDS_PER_CONTAINER: u32 = 65_536;
 /// Maximum size of a migrating task's metadata, in bytes. It lists the task's external network connections:
 /// up to 32,768, at about 130 bytes each.
 const METADATA_BYTES_MAX: u64 = 8 << 20;

@@ -60,6 +60,7 @@ fn security_context() -> RestoreSecurityContext {
         ids: vec![[0, FIRST_ID, 65536]],
         capabilities: 0xff,
         no_new_privileges: true,
+        allows_rseq: false,
         filters: vec![FILTER.into()],
         open_files: 1024,
         read_only_root: false,

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use crate::files::{ENTRY_KIND, ENTRY_REGULAR, FLAGS, ID, KIND_REGULAR, last_id, regular_entry};
 use crate::image::{ImagePatchError, edit_entries, images_named};
-use crate::memfds::{ENTRY_ID, ENTRY_KIND, ENTRY_REGULAR, FLAGS, ID, KIND_REGULAR};
 use crate::wire::{MalformedMessage, RawMessage};
 
 /// The field `exe_file_id` in CRIU's `mm.proto`.
@@ -47,18 +47,4 @@ fn add_readable_copies(
     }
     files.extend(copies);
     Ok(())
-}
-
-/// Returns the highest ID in `files.img`.
-pub(crate) fn last_id(files: &[RawMessage<'_>]) -> Result<u32, MalformedMessage> {
-    files.iter().try_fold(0, |last, file| Ok(file.number(ENTRY_ID)?.max(last)))
-}
-
-/// Wraps a regular file as an entry of `files.img`.
-pub(crate) fn regular_entry(id: u32, regular: &RawMessage<'_>) -> RawMessage<'static> {
-    let mut entry = RawMessage::default();
-    entry.set_numbers(ENTRY_KIND, [KIND_REGULAR]);
-    entry.set_numbers(ENTRY_ID, [id]);
-    entry.set_bytes(ENTRY_REGULAR, [regular.encode()]);
-    entry
 }

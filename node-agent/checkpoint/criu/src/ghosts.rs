@@ -7,9 +7,8 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use crate::executables;
+use crate::files::{self, FLAGS, ID, OFFSET, REGULAR_NAME, REGULAR_OWNER};
 use crate::image::{ImagePatchError, MAGIC_BYTES, edit_entries, images_named};
-use crate::memfds::{FLAGS, ID, OFFSET, REGULAR_NAME, REGULAR_OWNER};
 use crate::wire::{self, MalformedMessage, RawMessage};
 use dray_linux::error::OsContext;
 
@@ -85,7 +84,7 @@ fn ghost(path: &Path, image: &[u8]) -> Result<Ghost, MalformedMessage> {
 /// `path` plus a suffix, in the container.
 pub fn use_stand_ins(images: &Path, ghost: &Ghost, path: &Path) -> Result<Vec<String>, ImagePatchError> {
     let (mut last_id, mut ids) = (0, Vec::new());
-    edit_entries(&images.join("files.img"), |files| executables::last_id(files).map(|id| last_id = id))?;
+    edit_entries(&images.join("files.img"), |all| files::last_id(all).map(|id| last_id = id))?;
     edit_entries(&images.join("remap-fpath.img"), |remaps| {
         for remap in remaps {
             if remap.number(REMAP_KIND)? == KIND_GHOST && remap.number(REMAP_STAND_IN)? == ghost.number {
@@ -114,5 +113,5 @@ fn regular_file(id: u32, name: Vec<u8>) -> RawMessage<'static> {
     }
     regular.set_bytes(REGULAR_OWNER, [owner.encode()]);
     regular.set_bytes(REGULAR_NAME, [name]);
-    executables::regular_entry(id, &regular)
+    files::regular_entry(id, &regular)
 }

@@ -22,6 +22,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, RawMessage, join_body, split_body};
+use dray_linux::IDS_PER_CONTAINER;
 use dray_linux::error::{OsContext, OsError};
 use prost::Message as _;
 use prost::encoding::{WireType, decode_key, decode_varint};
@@ -53,9 +54,6 @@ const NETWORK: u32 = 6;
 /// Bit flipped in a CRIU image's network namespace ID to change the ID without changing its varint length.
 /// The result can't collide: CRIU compares it only with other network namespace IDs, and a dump has just one.
 const NET_NS_ID_FLIP_BIT: u8 = 0x40;
-
-/// Number of host UIDs (and GIDs) allocated to each container.
-const CONTAINER_IDS: u32 = 65_536;
 
 /// An error patching a CRIU image.
 #[derive(Debug, Error)]
@@ -195,7 +193,7 @@ fn shift(map: &mut [Extent], base: u32) -> Option<()> {
             return None;
         }
         extent.lower_first = base.checked_add(offset)?;
-        offset = offset.checked_add(extent.count).filter(|end| *end <= CONTAINER_IDS)?;
+        offset = offset.checked_add(extent.count).filter(|end| *end <= IDS_PER_CONTAINER)?;
     }
     Some(())
 }

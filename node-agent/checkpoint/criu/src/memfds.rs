@@ -7,10 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use crate::cow::{FILE_ID, MAPPINGS, STATUS};
+use crate::files::{
+    ENTRY_KIND, ENTRY_REGULAR, FLAGS, ID, KIND_REGULAR, OFFSET, REGULAR_IS_EXTERNAL, REGULAR_NAME,
+    REGULAR_OWNER,
+};
 use crate::image::{ImagePatchError, edit_entries, images_named};
 use crate::wire::{MalformedMessage, RawMessage};
 
-// Field numbers and flags from CRIU's `memfd.proto`, `fdinfo.proto`, `regfile.proto` and `image.h`.
+// Field numbers and flags from CRIU's `memfd.proto`, `fdinfo.proto` and `image.h`.
 const INODE_UID: u32 = 2;
 const INODE_GID: u32 = 3;
 const INODE_SIZE: u32 = 4;
@@ -19,22 +23,11 @@ const INODE_SEALS: u32 = 6;
 const INODE_ID: u32 = 7;
 const INODE_HUGE_PAGES: u32 = 8;
 const INODE_MODE: u32 = 9;
-pub(crate) const ENTRY_KIND: u32 = 1;
-pub(crate) const ENTRY_ID: u32 = 2;
-pub(crate) const ENTRY_REGULAR: u32 = 3;
 const ENTRY_MEMFD: u32 = 20;
 const DESCRIPTOR_KIND: u32 = 3;
-pub(crate) const KIND_REGULAR: u32 = 1;
 const KIND_MEMFD: u32 = 18;
-/// The ID, flags and offset have the same numbers for memfds and regular files.
-pub(crate) const ID: u32 = 1;
-pub(crate) const FLAGS: u32 = 2;
-pub(crate) const OFFSET: u32 = 3;
 const MEMFD_OWNER: u32 = 4;
 const MEMFD_INODE_ID: u32 = 5;
-pub(crate) const REGULAR_OWNER: u32 = 5;
-pub(crate) const REGULAR_NAME: u32 = 6;
-const REGULAR_IS_EXTERNAL: u32 = 9;
 const IS_MEMFD_MAPPING: u64 = 1 << 14;
 
 /// The start of every [`inherit_key`].

@@ -75,7 +75,7 @@ pub fn join_body(entries: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
 }
 
 impl<'a> RawMessage<'a> {
-    fn parse(mut rest: &'a [u8]) -> Result<Self, MalformedMessage> {
+    pub(crate) fn parse(mut rest: &'a [u8]) -> Result<Self, MalformedMessage> {
         let mut fields = Vec::new();
         while !rest.is_empty() && fields.len() < FIELDS_MAX {
             fields.push(take_field(&mut rest).ok_or(MalformedMessage::Corrupt)?);

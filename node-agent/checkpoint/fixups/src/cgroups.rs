@@ -51,8 +51,6 @@ const FIXED: [(&str, &str); 3] = [("cgroup.freeze", "0"), ("cgroup.type", "domai
 /// systemd's default: 200 ms of stalls within 2 s (the kernel's psi.rst).
 const PRESSURE_TRIGGER: &[u8] = b"some 200000 2000000\0";
 
-/// The number of user IDs that a container has on the host.
-const CONTAINER_IDS: u32 = 1 << 16;
 /// Maximum size of a cgroup's list of extended attributes, and of each value. systemd's are a few bytes.
 const ATTRIBUTE_BYTES_MAX: usize = 256;
 
@@ -175,7 +173,7 @@ impl Subgroup {
 
     fn create(&self, top: &Path, root: u32) -> io::Result<()> {
         let is_valid = self.path.components().all(|part| matches!(part, Component::Normal(_)))
-            && self.owners.values().flatten().all(|id| *id < CONTAINER_IDS)
+            && self.owners.values().flatten().all(|id| *id < dray_linux::IDS_PER_CONTAINER)
             && self.controllers.len() + self.attributes.len() < ATTRIBUTE_BYTES_MAX
             && self.attributes.keys().all(|name| name.starts_with("user."));
         if !is_valid {

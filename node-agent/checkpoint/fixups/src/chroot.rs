@@ -22,16 +22,11 @@ use rustix::io::Errno;
 use rustix::thread::{capabilities, set_capabilities};
 
 use checkpoint_memory::dirty::process::container_pid;
-use dray_linux::mount_view::MountView;
+use dray_linux::mount_view::{MountView, is_chrooted};
 
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC);
 /// Maximum number of the links of an earlier dump that are examined. The container can add any number.
 const STALE_LINKS_MAX: usize = 4096;
-
-/// Whether a process may have another root directory than its container.
-pub fn is_chrooted(pid: i32) -> bool {
-    !fs::read_link(format!("/proc/{pid}/root")).is_ok_and(|root| root.as_os_str() == "/")
-}
 
 /// Returns the root directory of a chrooted process if it can't take the stub. It must be in the writable layer, which
 /// nobody else changes.

@@ -125,6 +125,8 @@ pub struct RestoreSecurityContext {
     pub capabilities: u64,
     /// Whether every process must have the `no_new_privs` flag.
     pub no_new_privileges: bool,
+    /// Whether the container may call rseq(2).
+    pub allows_rseq: bool,
     /// The seccomp filters that every thread must have, as raw BPF programs.
     pub filters: Vec<Vec<u8>>,
     /// Maximum hard limit for open files (`RLIMIT_NOFILE`).

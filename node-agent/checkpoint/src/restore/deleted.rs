@@ -17,6 +17,7 @@ use dray_linux::error::OsContext;
 /// Patches the images, which are validated afterwards. Each deleted file is in the root of its mount under a temporary
 /// name, which this removes.
 pub(super) fn hand_over(spec: &RestoreSpec, received: &[ReceivedMemfd]) -> Result<(), RestoreError> {
+    let ghosts = if received.is_empty() { Vec::new() } else { ghosts::list(&spec.images)? };
     for ReceivedMemfd { origin, .. } in received {
         let MemfdKind::Deleted { mount } = &origin.kind else { continue };
         let staged =
@@ -24,10 +25,10 @@ pub(super) fn hand_over(spec: &RestoreSpec, received: &[ReceivedMemfd]) -> Resul
         let (name, id) = (origin.stand_in(), [origin.device, origin.inode]);
         let file = staged.join(&name);
         // CRIU makes a ghost for each use of a file whose inode number has more than 32 bits.
-        let same = ghosts::list(&spec.images)?.into_iter().filter(|ghost| ghost.id == id);
+        let same = ghosts.iter().filter(|ghost| ghost.id == id);
         for (ghost, size) in same.filter_map(|ghost| Some((ghost, ghost.size?))) {
-            complete(&file, &ghost, size, spec).context("set the size, owner and times of a deleted file")?;
-            for suffix in ghosts::use_stand_ins(&spec.images, &ghost, &mount.join(&name))? {
+            complete(&file, ghost, size, spec).context("set the size, owner and times of a deleted file")?;
+            for suffix in ghosts::use_stand_ins(&spec.images, ghost, &mount.join(&name))? {
                 fs::hard_link(&file, staged.join(format!("{name}{suffix}"))).path_context("link", &file)?;
             }
         }

@@ -128,6 +128,13 @@ pub fn default_seccomp() -> LinuxSeccomp {
     profile
 }
 
+/// Whether a profile may let a process call rseq(2).
+pub(crate) fn allows_rseq(profile: &LinuxSeccomp) -> bool {
+    let rule =
+        profile.syscalls().iter().flatten().find(|rule| rule.names().iter().any(|name| name == "rseq"));
+    rule.map_or(profile.default_action(), LinuxSyscall::action) == LinuxSeccompAction::ScmpActAllow
+}
+
 /// Adds rseq(2) to a profile. With it, a process can make the kernel jump into its own code from anywhere, including
 /// from CRIU's injected code, which runs while seccomp is suspended.
 pub(crate) fn with_rseq(mut profile: LinuxSeccomp) -> LinuxSeccomp {

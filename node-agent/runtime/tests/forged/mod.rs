@@ -113,6 +113,7 @@ const FORGERIES: &[Forgery] = &[
     ("lacks the required no_new_privs", |dir| set(dir, "core-1.", &[5, 10, 18], 0)),
     ("open file limit 1000000", |dir| set(dir, "core-1.", &[3, 8, 1, 2], 1_000_000)),
     ("has no seccomp filter", |dir| set(dir, "core-2.", &[5, 11], 0)),
+    ("process 1 uses rseq", |dir| edit(dir, "core-1.", &[5], |thread| thread.set_bytes(15, [b"\x08\x20"]))),
     ("legacy format", |dir| set(dir, "core-1.", &[3, 11], 0)),
     ("seccomp filter chain refers to", |dir| set(dir, "seccomp", &[1, 2], 0)),
     ("unsupported CRIU image type", |dir| fs::write(dir.join("iptables-9.img"), "").expect("write")),
@@ -203,7 +204,7 @@ fn restore_adds_target_restrictions() {
     let mut from = a.bundle("count-0@1", &sh(UNSHARE_LOOP));
     let lax = serde_json::json!({
         "defaultAction": "SCMP_ACT_ALLOW",
-        "syscalls": [{ "names": ["reboot"], "action": "SCMP_ACT_ERRNO" }],
+        "syscalls": [{ "names": ["reboot", "rseq"], "action": "SCMP_ACT_ERRNO" }],
     });
     let linux = from.spec.linux_mut().as_mut().expect("linux");
     linux

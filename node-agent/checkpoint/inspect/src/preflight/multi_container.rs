@@ -87,3 +87,19 @@ fn copied_by_criu(pid: i32) -> impl Iterator<Item = ((u64, u64), PathBuf)> {
         Some(((file.dev(), file.ino()), fs::read_link(&path).ok()?))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use checkpoint_process::sys::mapped::MappedFile;
+    use rustix::fs::{MemfdFlags, memfd_create};
+    use std::os::fd::AsFd;
+
+    #[test]
+    fn memfd_that_is_only_mapped_cannot_be_shared_either() {
+        let _mapped =
+            MappedFile::new(memfd_create("only-mapped", MemfdFlags::CLOEXEC).unwrap().as_fd(), 1).unwrap();
+        let mut copied = copied_by_criu(std::process::id().cast_signed());
+        assert!(copied.any(|(_, path)| path.as_os_str() == "/memfd:only-mapped (deleted)"));
+    }
+}

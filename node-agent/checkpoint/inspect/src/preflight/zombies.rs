@@ -1,6 +1,6 @@
 //! Finds zombies, and those that CRIU 4.2 can't handle.
 
-use checkpoint_fixups::chroot::is_chrooted;
+use dray_linux::mount_view::is_chrooted;
 use std::collections::BTreeMap;
 
 use procfs::process::{Process, Stat};

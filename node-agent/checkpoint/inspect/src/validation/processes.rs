@@ -6,18 +6,16 @@ use std::ops::RangeInclusive;
 
 use super::images::ImageDir;
 use super::{ImageValidationError, RestoreSecurityContext, require};
+use checkpoint_criu::registers::{CORE_REGISTERS, FPU_XSAVE, REGISTERS_FPU};
 use checkpoint_criu::wire::RawMessage;
 
 const TREE_PID: u32 = 1;
 const TREE_PARENT: u32 = 2;
 const TREE_THREADS: u32 = 5;
 
-const CORE_REGISTERS: u32 = 2;
 const CORE_TASK: u32 = 3;
 const CORE_THREAD: u32 = 5;
 
-const REGISTERS_FPU: u32 = 3;
-const FPU_XSAVE: u32 = 13;
 /// The upper halves of the YMM registers, and the opmask and ZMM registers (`core-x86.proto`).
 const XSAVE_AVX: [u32; 1] = [2];
 const XSAVE_AVX_512: [u32; 3] = [5, 6, 7];
@@ -33,6 +31,8 @@ const LIMIT_HARD: u32 = 2;
 const THREAD_CREDENTIALS: u32 = 10;
 const THREAD_SECCOMP_MODE: u32 = 11;
 const THREAD_SECCOMP_FILTER: u32 = 12;
+const THREAD_RSEQ: u32 = 15;
+const RSEQ_ADDRESS: u32 = 1;
 
 const CREDENTIALS_IDS: RangeInclusive<u32> = 1..=8;
 const CREDENTIALS_GROUPS: u32 = 14;
@@ -106,6 +106,13 @@ fn validate_thread(
     let thread = core.message(CORE_THREAD)?;
     let (seccomp_mode, first_filter) =
         (thread.number(THREAD_SECCOMP_MODE)?, thread.number(THREAD_SECCOMP_FILTER)?);
+    // CRIU registers the area while the thread has all capabilities and no filter.
+    let rseq =
+        thread.messages(THREAD_RSEQ).try_fold(0, |all, area| area?.long(RSEQ_ADDRESS).map(|at| all | at))?;
+    require!(
+        rseq == 0 || security.allows_rseq,
+        "process {pid} uses rseq, which needs `securityContext.allowRseq`"
+    );
     check_credentials(&thread.message(THREAD_CREDENTIALS)?, security, pid)?;
     Ok(Some(DumpedThread { seccomp_mode, first_filter }))
 }

@@ -127,6 +127,7 @@ mod tests {
             ids: vec![[0, 1000, 10]],
             capabilities: 3,
             no_new_privileges: true,
+            allows_rseq: true,
             filters: vec![Vec::new(); 2],
             kernel_mounts: [("/proc".into(), KernelMount { kind: "proc".into(), attributes: 0 })].into(),
             read_only_paths: ["/proc/sys".into()].into(),
