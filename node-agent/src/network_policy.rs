@@ -25,12 +25,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// How long a starting container waits for the firewall rules to include it.
 const FIREWALL_READY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between checks that the firewall rules are still installed in the kernel.
 const FIREWALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long the rules of an instance that has left may stay. A reload takes 20 ms of CPU time, and a drain would need one per task.
+const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 /// How long a starting task waits to appear in the cluster-wide catalog of tasks. It then waits
 /// [`CATALOG_PROPAGATION_DELAY`] for the other nodes.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,6 +52,19 @@ struct AppliedState {
     rules: Option<FirewallRules>,
     nodes: Option<BTreeMap<Ipv4Addr, catalog::CatalogNode>>,
     tasks: KnownTasks,
+    /// When the rules of instances that have left are removed, unless another change comes first.
+    reload_at: Option<Instant>,
+}
+
+impl AppliedState {
+    fn is_reload_due(&mut self, wanted: &FirewallRules, now: Instant) -> bool {
+        let is_current = self.rules.as_ref() == Some(wanted);
+        let can_wait = !is_current
+            && self.rules.as_ref().is_some_and(|rules| rules::only_removes_instances(rules, wanted));
+        self.reload_at =
+            Some(self.reload_at.unwrap_or(now + REMOVAL_DELAY)).filter(|at| can_wait && *at > now);
+        !is_current && self.reload_at.is_none()
+    }
 }
 
 /// Keeps the kernel's network policy in sync, and signals when a container may be connected or stopped. Cheap
@@ -121,7 +136,7 @@ impl PolicyEnforcer {
                 tracing::error!("failed to update service IPs: {:#}", anyhow!(error));
             }
             let wanted = rules::rules(&assigned, &catalog, machine.config.open_nodes);
-            if applied.rules.as_ref() != Some(&wanted) {
+            if applied.is_reload_due(&wanted, Instant::now()) {
                 applied.rules = self.apply_firewall(&machine, wanted).await;
             }
             self.deregistration.record_applied(&catalog);
@@ -139,6 +154,7 @@ impl PolicyEnforcer {
                 // Both watch arms are cancel-safe: the channel stays marked as changed.
                 changed = assignment.changed() => changed.context("the agent's main loop (node actor) has exited")?,
                 _ = known.changed() => {}
+                () = sleep_until(applied.reload_at.unwrap_or_else(Instant::now)), if applied.reload_at.is_some() => {}
                 () = sleep(FIREWALL_CHECK_INTERVAL) => {
                     let is_guarded = machine.blocking(|machine| Ok(machine.network()?.is_firewall_loaded()?)).await;
                     if applied.rules.is_some() && !is_guarded.unwrap_or(false) {
@@ -207,4 +223,27 @@ fn open_services(machine: &Machine, catalog: &Catalog) -> Option<ServiceTable> {
 fn unified(machine: &Machine) -> Option<PathBuf> {
     let mut hierarchies = machine.cgroups.cgroup().hierarchies.iter();
     Some(hierarchies.find(|hierarchy| hierarchy.version == CgroupVersion::V2)?.dir.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_instances(names: &[&str]) -> FirewallRules {
+        let instances = names.iter().map(|name| (name.to_string(), Ipv4Addr::LOCALHOST)).collect();
+        FirewallRules { instances, ..FirewallRules::default() }
+    }
+
+    #[test]
+    fn only_removals_wait_for_a_reload() {
+        let (rules, now) = (Some(with_instances(&["a", "b"])), Instant::now());
+        let mut applied = AppliedState { rules, ..AppliedState::default() };
+        let mut is_due = |wanted, after| applied.is_reload_due(&wanted, now + after);
+        assert!(!is_due(with_instances(&["a", "b"]), Duration::ZERO));
+        assert!(is_due(with_instances(&["a", "c"]), Duration::ZERO));
+        assert!(is_due(FirewallRules { allow_node_access: true, ..with_instances(&["a"]) }, Duration::ZERO));
+        assert!(!is_due(with_instances(&["a"]), Duration::ZERO));
+        assert!(!is_due(with_instances(&[]), REMOVAL_DELAY / 2));
+        assert!(is_due(with_instances(&[]), REMOVAL_DELAY));
+    }
 }

@@ -50,9 +50,13 @@ pub(super) fn rules(assignment: &Assignment, catalog: &Catalog, allow_node_acces
         assignment.migrations.values().map(|migration| migration.task.ip).collect();
     let local_tasks: BTreeSet<Ipv4Addr> =
         assignment.tasks.values().map(|task| task.ip).filter(|ip| !moving.contains(ip)).collect();
+    let published: BTreeMap<_, _> =
+        catalog.services.values().flat_map(|service| published(service, &local_tasks)).collect();
+    // Only the backends of published ports have external clients. Without the others, fewer changes reload the firewall.
+    let backends: BTreeSet<Ipv4Addr> = published.values().flat_map(|port| &port.ready).copied().collect();
     FirewallRules {
-        published: catalog.services.values().flat_map(|service| published(service, &local_tasks)).collect(),
-        local_tasks,
+        published,
+        local_tasks: &local_tasks & &backends,
         instances: tasks.iter().map(|task| (task.instance().to_string(), task.ip)).collect(),
         ingress_restricted: closed.collect(),
         egress_denied: sealed.collect(),
@@ -61,6 +65,14 @@ pub(super) fn rules(assignment: &Assignment, catalog: &Catalog, allow_node_acces
         allow_node_access,
         floating: floating(&tasks, catalog),
     }
+}
+
+/// Whether the only change is that instances have left. Their rules match nothing once their veth pairs are gone.
+pub(super) fn only_removes_instances(applied: &FirewallRules, wanted: &FirewallRules) -> bool {
+    let is_kept = |(name, ip): (&String, &Ipv4Addr)| applied.instances.get(name) == Some(ip);
+    wanted.floating.is_empty()
+        && wanted.instances.iter().all(is_kept)
+        && *applied == FirewallRules { instances: applied.instances.clone(), ..wanted.clone() }
 }
 
 /// The floating IPs of all tasks. For a local task, the assignment may be ahead of the catalog.
