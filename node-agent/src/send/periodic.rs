@@ -54,6 +54,13 @@ impl Schedule {
         (self.due, self.interval) = (now + interval, interval);
         result
     }
+
+    /// Postpones this task's next check by the pause that its last one has earned. Returns the part that other tasks wait too.
+    fn pause_after(&mut self, took: Duration, now: Instant) -> Duration {
+        let pause = took * PAUSE_FACTOR;
+        self.due = self.due.max(now + pause);
+        pause.min(TICK)
+    }
 }
 
 /// Checks this node's running tasks, one at a time, for the lifetime of the agent.
@@ -76,7 +83,7 @@ pub(crate) async fn run_preflights(source: MigrationSource, reports: watch::Rece
         let checker = source.clone();
         let found =
             source.machine.blocking_for(id, move |machine, id| lasting_blockers(&checker, machine, id)).await;
-        let pause = now.elapsed() * PAUSE_FACTOR;
+        let took = now.elapsed();
         match found.map(|blockers| schedule.record(&blockers, Instant::now())) {
             Ok(Some(result)) => source.node.send_event(id, InstanceEvent::Inspected(result)).await,
             Ok(None) => {}
@@ -86,9 +93,7 @@ pub(crate) async fn run_preflights(source: MigrationSource, reports: watch::Rece
                 schedule.due = Instant::now() + schedule.interval;
             }
         }
-        // A task that is slow to check doesn't hold up the others for all of the pause.
-        schedule.due = schedule.due.max(Instant::now() + pause);
-        sleep(pause.min(TICK)).await;
+        sleep(schedule.pause_after(took, Instant::now())).await;
     }
 }
 
@@ -113,6 +118,13 @@ fn lasting_blockers(source: &MigrationSource, machine: &Machine, id: &InstanceId
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn slow_check_delays_only_its_own_task() {
+        let (now, took) = (Instant::now(), Duration::from_secs(10));
+        let mut schedule = Schedule::new(now);
+        assert_eq!((schedule.pause_after(took, now), schedule.due - now), (TICK, took * PAUSE_FACTOR));
+    }
 
     #[test]
     fn blocker_is_reported_when_found_twice_in_a_row() {

@@ -108,6 +108,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn forced_migration_is_refused_only_for_its_own_limit() {
+        assert_eq!(predicted_freeze_limit_ms(100, None, OnTimeout::Cancel), PREDICTED_FREEZE_MS_MAX);
+        assert_eq!(predicted_freeze_limit_ms(100, None, OnTimeout::Force), u64::MAX);
+        assert_eq!(predicted_freeze_limit_ms(100, Some(300), OnTimeout::Force), 600);
+    }
+
+    #[test]
     fn freeze_has_separate_timeout() {
         let params = MigrationParams {
             mode: MigrationMode::Auto,
