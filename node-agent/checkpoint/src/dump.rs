@@ -19,7 +19,7 @@ use checkpoint_fixups::sockets::{self, SocketError};
 use checkpoint_fixups::{chroot, terminals, vfork, watches};
 use checkpoint_memory::exclude::{self, ExcludedMemory};
 use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
-use checkpoint_process::threads::BackgroundJob;
+use checkpoint_process::threads::{BackgroundJob, raise_priority};
 use checkpoint_process::vmas;
 use dray_linux::mount_view::MountView;
 use std::fs::{self, File};
@@ -171,6 +171,7 @@ pub fn dump<'a>(criu: &Criu, spec: &'a DumpSpec, hooks: DumpHooks<'a>) -> Result
     let mut session: CriuSession = criu.start(environment).map_err(failed)?;
     let _breakpoints = FastBreakpoints::enable();
     let criu = session.pid().cast_signed();
+    raise_priority(criu);
     let watched = watches::paths(&view.root(), &spec.freezer);
     let (settings, content) = (spec.logs.join(CRIU_CONFIG.0), CRIU_CONFIG.1);
     fs::write(&settings, content).path_context("write", &settings)?;

@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use crate::bundle::{Bundle, read_bundle};
 use crate::client::Runtime;
 use crate::id::InstanceId;
-use crate::namespaces::{IdmapNamespace, become_root};
+use crate::namespaces::{become_root, idmap_namespace};
 use crate::pidfd::ProcessHandle;
 use crate::rootfs;
 use crate::state::{ProcessId, ShimState};
@@ -170,7 +170,7 @@ fn enter_exited(bundle: &Bundle, wanted: &Path) -> Result<(), Box<dyn Error>> {
             print_stderr(&gone);
         }
     }
-    let userns = bundle.idmap.map(IdmapNamespace::new).transpose()?;
+    let userns = bundle.idmap.map(idmap_namespace).transpose()?;
     let root = rootfs::overlay(bundle, userns.as_ref().map(AsFd::as_fd))?;
     fchdir(&root)?;
     chroot(".")?;

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::mount::{MsFlags, mount};
@@ -65,39 +65,22 @@ pub(crate) fn open_user_namespace(pid: i32) -> Result<OwnedFd, OsError> {
     fs::File::open(&path).map(OwnedFd::from).path_context("open", &path)
 }
 
-/// A user namespace with a given UID and GID map, used to create idmapped mounts (`MOUNT_ATTR_IDMAP`) for a
-/// container restore.
+/// Creates a user namespace with a given UID and GID map, for the idmapped mounts (`MOUNT_ATTR_IDMAP`) of a container
+/// restore.
 ///
 /// The container's own user namespace cannot be used, because CRIU creates it after the mounts. An idmapped
 /// mount keeps only the map, so any namespace with the same map works.
-#[derive(Debug)]
-pub(crate) struct IdmapNamespace {
-    namespace: OwnedFd,
-    _holder: NamespaceHolder,
-}
-
-/// A child process that exists only to create a user namespace. It can be killed once the namespace is open.
-#[derive(Debug)]
-struct NamespaceHolder(OwnedFd);
-
-impl AsFd for IdmapNamespace {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.namespace.as_fd()
-    }
-}
-
-impl IdmapNamespace {
-    /// Creates a user namespace with the mapping `idmap`.
-    pub(crate) fn new(idmap: IdMap) -> Result<Self, OsError> {
-        let options = CloneOptions { flags: u64::from(libc::CLONE_NEWUSER.cast_unsigned()), cgroup: None };
-        let (pid, holder) = match clone3(&options).context("create a user namespace")? {
-            Forked::Parent(pid, pidfd) => (pid, NamespaceHolder(pidfd)),
-            Forked::Child => wait_to_be_killed(),
-        };
-        let namespace = map_ids(pid, idmap)?;
-        holder.kill();
-        Ok(Self { namespace, _holder: holder })
-    }
+pub(crate) fn idmap_namespace(idmap: IdMap) -> Result<OwnedFd, OsError> {
+    let options = CloneOptions { flags: u64::from(libc::CLONE_NEWUSER.cast_unsigned()), cgroup: None };
+    let (pid, child) = match clone3(&options).context("create a user namespace")? {
+        Forked::Parent(pid, pidfd) => (pid, pidfd),
+        Forked::Child => wait_to_be_killed(),
+    };
+    let namespace = map_ids(pid, idmap);
+    // Cannot fail: the process is our child and has not been reaped.
+    let _killed = send_signal(child.as_fd(), libc::SIGKILL);
+    let _reaped = waitid(WaitId::PidFd(child.as_fd()), WaitIdOptions::EXITED);
+    namespace
 }
 
 fn wait_to_be_killed() -> ! {
@@ -107,20 +90,5 @@ fn wait_to_be_killed() -> ! {
     }
     loop {
         nix::unistd::pause();
-    }
-}
-
-impl NamespaceHolder {
-    fn kill(&self) {
-        // Cannot fail: the process is our child and has not been reaped.
-        let _killed = send_signal(self.0.as_fd(), libc::SIGKILL);
-    }
-}
-
-impl Drop for NamespaceHolder {
-    /// Reaps the child. This is deferred until drop, so the caller does not wait for the child to exit.
-    fn drop(&mut self) {
-        self.kill();
-        let _reaped = waitid(WaitId::PidFd(self.0.as_fd()), WaitIdOptions::EXITED);
     }
 }

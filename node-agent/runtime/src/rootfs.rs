@@ -24,7 +24,6 @@ use crate::bundle::Bundle;
 use crate::cgroup::{Cgroup, CgroupError, Controller, Hierarchy};
 use crate::devices::{DeviceError, populate_dev};
 use crate::mounts::{BindOptions, KernelFs, MountKind, MountPlan, MountPlanError, plan_mounts};
-use crate::namespaces::IdmapNamespace;
 use crate::overlay::{Layer, Overlay, OverlayError};
 use crate::state::MountBacking;
 use crate::sys::{MountAttr, MountDepth, mount_setattr};
@@ -108,17 +107,20 @@ pub(crate) fn prepare(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result
 
 /// Prepares the mounts of a restored container that must wait until all its files have been received: the
 /// overlayfs root, whose upper directory is written until then, and the volumes.
-pub(crate) fn prepare_late(bundle: &Bundle) -> Result<(OwnedFd, MountSteps), RootfsError> {
-    let userns = bundle.idmap.map(IdmapNamespace::new).transpose()?;
-    let userns = userns.as_ref().map(AsFd::as_fd);
+pub(crate) fn prepare_late(
+    bundle: &Bundle,
+    userns: Option<BorrowedFd<'_>>,
+) -> Result<(OwnedFd, MountSteps), RootfsError> {
     Ok((overlay(bundle, userns)?, prepare_steps(bundle, userns, MountPlan::is_volume)?))
 }
 
 /// Prepares the mounts of a restored container that [`prepare_late`] does not cover, and the empty directory
 /// that is mounted over masked paths.
-pub(crate) fn prepare_early(bundle: &Bundle) -> Result<(MountSteps, OwnedFd), RootfsError> {
-    let userns = bundle.idmap.map(IdmapNamespace::new).transpose()?;
-    let steps = prepare_steps(bundle, userns.as_ref().map(AsFd::as_fd), |plan| !plan.is_volume())?;
+pub(crate) fn prepare_early(
+    bundle: &Bundle,
+    userns: Option<BorrowedFd<'_>>,
+) -> Result<(MountSteps, OwnedFd), RootfsError> {
+    let steps = prepare_steps(bundle, userns, |plan| !plan.is_volume())?;
     Ok((steps, empty_dir(bundle)?))
 }
 

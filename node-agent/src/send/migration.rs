@@ -10,7 +10,9 @@
 //! the container and only [`super::kill`] terminates it, each as decided in the Raft log.
 
 use super::execs::ExecEviction;
-use super::freeze::{CompletedDump, DumpFailure, FreezeAttempt, RemainingState, RunningDump};
+use super::freeze::{
+    CompletedDump, DumpFailure, FreezeAttempt, RemainingState, RunningDump, report_slow_transfer,
+};
 use super::memory::MemorySender;
 use super::precopy::Precopy;
 use super::progress::ProgressReporter;
@@ -350,6 +352,7 @@ impl OutgoingTransfer<'_> {
             // The stream is dropped with this transfer, which also ends the target's side.
             sent = sending => sent.context("failed to send the final state"),
             () = self.cancel.cancelled() => Err(anyhow!("transfer canceled")),
+            never = report_slow_transfer(self.source, self.id) => match never {},
         }
     }
 }

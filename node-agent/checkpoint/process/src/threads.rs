@@ -6,8 +6,14 @@ use std::panic::resume_unwind;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::thread::{self, JoinHandle};
 
+use rustix::process::{Pid, setpriority_process};
+
 /// Maximum number of threads that work on one container.
 pub const THREADS_MAX: usize = 8;
+/// The nice value of threads that CRIU waits for. It leaves a tenth of a shared CPU to the rest of the agent.
+const URGENT_NICE: i32 = -10;
+/// Stands for the calling thread in [`raise_priority`].
+pub const THIS_THREAD: i32 = 0;
 
 /// A job that runs on a background thread, concurrently with CRIU.
 #[derive(Debug)]
@@ -16,13 +22,22 @@ pub struct BackgroundJob<T>(io::Result<JoinHandle<io::Result<T>>>);
 impl<T: Send + 'static> BackgroundJob<T> {
     /// Starts the job. A failure to do so is reported by [`BackgroundJob::join`].
     pub fn spawn(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Self {
-        Self(thread::Builder::new().name("freeze-job".to_owned()).spawn(work))
+        Self(thread::Builder::new().name("freeze-job".to_owned()).spawn(|| {
+            raise_priority(THIS_THREAD);
+            work()
+        }))
     }
 
     /// Waits for the job's result.
     pub fn join(self) -> io::Result<T> {
         self.0?.join().unwrap_or_else(|panic| resume_unwind(panic))
     }
+}
+
+/// Lets a thread, and those that it starts, run ahead of the ones that send memory and files: CRIU's steps depend on each
+/// other, and leave those threads time later. A failure only slows down the freeze.
+pub fn raise_priority(tid: i32) {
+    let _unchanged = setpriority_process(Pid::from_raw(tid), URGENT_NICE);
 }
 
 /// Calls `work` for each item, on this thread and on up to one more per further CPU. Returns the results in item order.

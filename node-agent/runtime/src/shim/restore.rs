@@ -25,7 +25,7 @@ use rustix::mount::{
 use super::create::prepare_cgroup;
 use super::output::{ContainerEnds, ContainerIo};
 use super::{Shim, log_error, log_failure};
-use crate::namespaces::ensure_mount_namespace;
+use crate::namespaces::{ensure_mount_namespace, idmap_namespace};
 use crate::pidfd::ProcessHandle;
 use crate::protocol::{Refusal, RestoreParams, ShimEvent, refused};
 use crate::rootfs::{self, MountAction, MountSteps};
@@ -40,6 +40,8 @@ use dray_linux::process::{has_exited, pidfd};
 pub(super) struct PendingRestore {
     criu: PreparedRestore,
     root: PathBuf,
+    /// The user namespace that the remaining mounts are idmapped to.
+    userns: Option<OwnedFd>,
     images: PathBuf,
 }
 
@@ -54,7 +56,9 @@ impl Shim {
         check_searchable(&self.run_dir)?;
         ensure_mount_namespace().map_err(refused)?;
         prepare_cgroup(&self.bundle).map_err(refused)?;
-        let (steps, empty) = rootfs::prepare_early(&self.bundle).map_err(refused)?;
+        let userns = self.bundle.idmap.map(idmap_namespace).transpose().map_err(refused)?;
+        let (steps, empty) =
+            rootfs::prepare_early(&self.bundle, userns.as_ref().map(AsFd::as_fd)).map_err(refused)?;
         let masked = self.bundle.spec.linux().as_ref().and_then(|linux| linux.masked_paths().clone());
         let mut externals = stage(&self.run_dir, steps, empty, &masked.unwrap_or_default())?;
         let ends = self.open_output().map_err(refused)?;
@@ -62,7 +66,7 @@ impl Shim {
         let volumes = rootfs::volumes(&self.bundle).map_err(refused)?;
         externals.extend(stage_volumes(&root, volumes)?);
         let criu = start_criu(params, &root, &externals, &self.bundle, &ends)?;
-        self.prepared = Some(PendingRestore { criu, root, images: params.images_dir.clone() });
+        self.prepared = Some(PendingRestore { criu, root, userns, images: params.images_dir.clone() });
         self.state.externals = externals;
         self.state.phase = ContainerPhase::Prepared;
         self.persist_state();
@@ -110,9 +114,9 @@ impl Shim {
 
     /// Runs the restore to completion. Afterwards the container is either running or has no processes.
     pub(super) fn run_restore(&mut self, restore: PendingRestore) {
-        let PendingRestore { criu, root, images } = restore;
+        let PendingRestore { criu, root, userns, images } = restore;
         self.restoring = pidfd(criu.pid().cast_signed()).ok();
-        let mounted = rootfs::prepare_late(&self.bundle)
+        let mounted = rootfs::prepare_late(&self.bundle, userns.as_ref().map(AsFd::as_fd))
             .map_err(|error| chain(&error))
             .and_then(|late| attach_late(&late, &root).map_err(|error| chain(&error)));
         let mut complete_at = Instant::now();

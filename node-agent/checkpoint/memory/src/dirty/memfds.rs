@@ -210,3 +210,31 @@ impl Memfd {
         self.sums.compare(&file, pages, self.mapped.as_ref())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::fs::{MemfdFlags, memfd_create};
+
+    /// Returns how many descriptors and mappings this process has of the memfd `name`.
+    fn references(name: &str) -> usize {
+        let is_ours =
+            |path: &PathBuf| fs::read_link(path).is_ok_and(|link| link.to_string_lossy().contains(name));
+        candidates(std::process::id().cast_signed()).into_iter().filter(is_ours).count()
+    }
+
+    /// A reference would keep a closed memfd in the task's memory, and a mapping would fill holes that the task punches.
+    #[test]
+    fn running_tasks_memfd_is_neither_held_nor_mapped() {
+        let file = File::from(memfd_create("tracked", MemfdFlags::CLOEXEC).unwrap());
+        file.write_all_at(&vec![1; PRECOPIED_FILE_BYTES_MIN.try_into().unwrap()], 0).unwrap();
+        let mut memfds = Memfds::default();
+        memfds.discover(&[std::process::id().cast_signed()]);
+        memfds.all.retain(|_, memfd| memfd.origin.id() == id(&file.metadata().unwrap()));
+        assert_eq!(memfds.compare(false).unwrap()[0].written.bytes(), PRECOPIED_FILE_BYTES_MIN);
+        assert_eq!(references("memfd:tracked"), 1);
+        drop(file);
+        assert!(!memfds.are_current() && memfds.compare(false).unwrap()[0].present.is_empty());
+        assert!(memfds.compare(true).is_err(), "a memfd that is lost in the freeze must fail the migration");
+    }
+}

@@ -58,15 +58,22 @@ impl Pagemap {
         Ok(present)
     }
 
-    /// Adds the copy-on-write pages of a private file mapping to `found`, as present but not dirty. Writes to
+    /// Adds the copy-on-write pages of private file mappings to `found`, as present but not dirty. Writes to
     /// them aren't tracked: write protection would leave markers in place of discarded pages, and those look
     /// like swapped pages.
-    pub(super) fn scan_file_mapping(&mut self, span: Span, found: &mut ScannedPages) -> io::Result<()> {
-        let present = self.present(span)?;
-        if !present.is_empty() {
-            found.mappings.insert(span);
-            found.add(&present, &Ranges::new());
+    pub(super) fn scan_file_mappings(
+        &mut self,
+        mappings: &[Span],
+        found: &mut ScannedPages,
+    ) -> io::Result<()> {
+        let mut present = Ranges::new();
+        // One scan covers all adjacent mappings, such as those of several libraries.
+        for span in Ranges::from_iter(mappings.iter().copied()).iter() {
+            self.present(span)?.iter().for_each(|pages| present.insert(pages));
         }
+        let changed = mappings.iter().filter(|span| present.within(**span).next().is_some());
+        changed.for_each(|span| found.mappings.insert(*span));
+        found.add(&present, &Ranges::new());
         Ok(())
     }
 

@@ -11,8 +11,8 @@ use thiserror::Error;
 use super::file_checksums::read_padded;
 use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
 
-/// Maximum number of bytes per read of another process's memory.
-const BATCH_BYTES: u64 = 1 << 20;
+/// Maximum number of bytes per read of another process's memory. They fit in the CPU's cache.
+const BATCH_BYTES: u64 = 256 << 10;
 
 /// Maximum number of address ranges per process_vm_readv(2) call (`IOV_MAX`).
 const BATCH_RANGES_MAX: usize = 1024;
@@ -93,7 +93,7 @@ pub fn read_pages<E>(
 ) -> Result<PageReadOutcome, PageReadError<E>> {
     let memory =
         File::open(format!("/proc/{pid}/mem")).map_err(|cause| PageReadError::Process { pid, cause })?;
-    let mut reader = Reader { pid, memory, buffer: vec![0; size(BATCH_BYTES)] };
+    let mut reader = Reader { pid, memory, buffer: buffer_for(pages) };
     let mut read = PageReadOutcome::default();
     let mut pieces = pages.iter().flat_map(pieces).peekable();
     while pieces.peek().is_some() {
@@ -117,13 +117,17 @@ pub(super) fn read_file_pages<E>(
     pages: &Ranges,
     sink: &mut dyn FnMut(PageBatch<'_>) -> Result<(), E>,
 ) -> Result<PageReadOutcome, PageReadError<E>> {
-    let (mut read, mut buffer, none) =
-        (PageReadOutcome::default(), vec![0; size(BATCH_BYTES)], Ranges::new());
+    let (mut read, mut buffer, none) = (PageReadOutcome::default(), buffer_for(pages), Ranges::new());
     for piece in pages.iter().flat_map(pieces) {
         read_padded(file, &mut buffer[..size(piece.bytes())], piece.start).map_err(PageReadError::Memfd)?;
         read.deliver(&[piece], &buffer, (&none, &none), sink)?;
     }
     Ok(read)
+}
+
+/// Allocates no more than needed, because in the freeze each page of the buffer costs a page fault.
+fn buffer_for(pages: &Ranges) -> Vec<u8> {
+    vec![0; size(pages.bytes().min(BATCH_BYTES))]
 }
 
 /// Splits a range into pieces of at most [`BATCH_BYTES`].

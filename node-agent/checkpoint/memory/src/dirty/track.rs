@@ -16,6 +16,7 @@ use super::{
 };
 use checkpoint_process::freezer::Freezer;
 use checkpoint_process::ranges::Ranges;
+use checkpoint_process::threads::map_in_parallel;
 
 impl DirtyPageTracker {
     /// Creates a dirty-page tracker for the processes in the cgroup of `freezer`.
@@ -75,9 +76,13 @@ impl DirtyPageTracker {
         let is_first = before.is_empty();
         let previous_pids: Vec<u32> = before.values().map(|tracked| tracked.identity.process).collect();
         let mut scan = MemoryScan::default();
-        for pid in pids {
-            let known = before.remove(&pid);
-            match self.scan_process(pid, known, frozen) {
+        let known: Vec<_> = pids.into_iter().map(|pid| (pid, before.remove(&pid))).collect();
+        let scan_one = |(pid, known)| (pid, self.scan_process(pid, known, frozen));
+        // A running container needs its CPUs.
+        let results =
+            if frozen { map_in_parallel(known, scan_one) } else { known.into_iter().map(scan_one).collect() };
+        for (pid, result) in results {
+            match result {
                 Ok(None) => {}
                 Ok(Some((tracked, found))) => {
                     self.tracked.insert(pid, tracked);

@@ -52,8 +52,7 @@ impl TrackedProcess {
     /// Adds the copy-on-write pages of the process's private file mappings to `found`.
     pub(super) fn scan_file_mappings(&mut self, pid: i32, found: &mut ScannedPages) -> io::Result<()> {
         let files = maps::private_file_mappings(&bounded::read_to_string(format!("/proc/{pid}/maps"))?);
-        let mut pagemap = Pagemap::open(pid)?;
-        files.iter().try_for_each(|span| pagemap.scan_file_mapping(*span, found))?;
+        Pagemap::open(pid)?.scan_file_mappings(&files, found)?;
         self.files = files.into_iter().collect();
         Ok(())
     }

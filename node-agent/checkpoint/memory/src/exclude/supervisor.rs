@@ -22,6 +22,7 @@ use checkpoint_process::inject::{InjectError, InjectionSession};
 use checkpoint_process::ranges::{Ranges, Span};
 use checkpoint_process::sys::notify::{self, InterceptedSyscall, SyscallReply};
 use checkpoint_process::sys::pagemap::{PageRegion, PagemapScan};
+use checkpoint_process::threads::{THIS_THREAD, raise_priority};
 use dray_linux::process::{duplicate_fd, open_memory, pidfd};
 
 /// Maximum number of pagemap bytes read for CRIU in one syscall, which covers 32 GiB of memory.
@@ -41,6 +42,7 @@ pub fn exclude_memory(
     let (session, criu) = (InjectionSession::open(criu)?, SupervisedCriu::new(criu)?);
     let active_flag = Arc::clone(&active);
     let run = move || {
+        raise_priority(THIS_THREAD);
         // Only this thread traces CRIU. If installing the filter fails, CRIU dumps the memory too.
         if let Ok(listener) = filter::install_at(&mut gate, session, criu.process.as_fd()) {
             active_flag.store(true, Ordering::Relaxed);

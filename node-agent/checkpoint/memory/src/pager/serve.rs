@@ -7,7 +7,7 @@ mod events;
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rustix::event::Timespec;
 use rustix::io::Errno;
@@ -26,6 +26,9 @@ use events::{PRUNE_THRESHOLD_MIN, memory_budget};
 /// Bytes of restored memory to fill in the background between checks for page faults. This bounds a fault's
 /// latency.
 const CHUNK_BYTES: u64 = 128 << 10;
+/// For how long the background fill gives way to other threads. The restore is verified and committed meanwhile, in many
+/// short steps that would each wait for the end of the pager's time slice.
+const YIELD_PERIOD: Duration = Duration::from_millis(50);
 
 /// How long the page fault handling loop waits for events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -167,11 +170,14 @@ impl<'a> FaultServer<'a> {
 
     /// Copies pages into the restored processes until none is missing or all processes have exited.
     pub(super) fn run(&mut self) -> Result<PagerStats, ServeError> {
-        let mut pause = PollTimeout::None;
+        let (mut pause, started) = (PollTimeout::None, Instant::now());
         loop {
             self.clients.retain(|client| !client.gone && !client.space.is_filled());
             if self.clients.is_empty() || (pause != PollTimeout::None && self.all_exited()) {
                 return Ok(self.stats);
+            }
+            if started.elapsed() < YIELD_PERIOD {
+                std::thread::yield_now();
             }
             self.needs_retry = false;
             self.poll_events(pause)?;

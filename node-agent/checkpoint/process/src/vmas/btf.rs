@@ -125,8 +125,12 @@ impl<'a> Sections<'a> {
     }
 
     fn name_among(&self, at: usize, wanted: &[&'static str]) -> Option<&'static str> {
-        let name = self.name(at)?;
-        wanted.iter().copied().find(|wanted| wanted.as_bytes() == name)
+        // Finding the end of each of the kernel's 50,000 names would take milliseconds.
+        let text = self.strings.get(word(self.types, at)?..)?;
+        wanted
+            .iter()
+            .copied()
+            .find(|wanted| text.get(wanted.len()) == Some(&0) && text.starts_with(wanted.as_bytes()))
     }
 
     /// Returns the name of the type or member at byte offset `at`.
