@@ -157,7 +157,13 @@ fn progress(state: &mut State, node: &NodeName, report: &MigrationReport) {
         (Side::Source, Milestone::PreCopy) => advance(state, migration, MigrationPhase::PreCopy),
         (Side::Source, Milestone::Converged) => advance(state, migration, MigrationPhase::Converged),
         (Side::Source, Milestone::Frozen) => mark_frozen(state, migration),
-        (Side::Target, Milestone::Restored) => mark_restored(state, migration),
+        (Side::Target, Milestone::Restored) => {
+            // The source's report may still be on its way, and a group that waits for other members needs its deadline.
+            if migration.phase < MigrationPhase::Frozen {
+                mark_frozen(state, migration);
+            }
+            mark_restored(state, report.migration);
+        }
         (Side::Target, Milestone::Resumed) => finish_target(state, &migration, MigrationPhase::Resumed),
         (Side::Target, Milestone::Filled) => finish_postcopy(state, &migration),
         (Side::Source, Milestone::Cleaned) => mark_source_cleaned(state, migration),
@@ -221,8 +227,8 @@ fn mark_frozen(state: &mut State, migration: Migration) {
 
 /// Marks a migration `Restored` and commits it, which gives the task to the target node. A migration group
 /// commits when its last member is restored.
-fn mark_restored(state: &mut State, mut migration: Migration) {
-    let id = migration.id;
+fn mark_restored(state: &mut State, id: MigrationId) {
+    let Some(mut migration) = state.migration(id).cloned() else { return };
     if !migration.advance(MigrationPhase::Restored, state.clock_ms()) {
         return;
     }

@@ -51,6 +51,7 @@ macro_rules! scripts {
 
 scripts!(
     operating,
+    group_deadline,
     contention,
     staying,
     failing_target,
