@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 const FIREWALL_READY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between checks that the firewall rules are still installed in the kernel.
 const FIREWALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long the rules of an instance that has left may stay. A reload takes 20 ms of CPU time, and a drain would need one per task.
+/// How long the rules of a task that has migrated away may stay. A reload takes 20 ms of CPU time, and a drain would need one per task.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 /// How long a starting task waits to appear in the cluster-wide catalog of tasks. It then waits
 /// [`CATALOG_PROPAGATION_DELAY`] for the other nodes.
@@ -52,7 +52,9 @@ struct AppliedState {
     rules: Option<FirewallRules>,
     nodes: Option<BTreeMap<Ipv4Addr, catalog::CatalogNode>>,
     tasks: KnownTasks,
-    /// When the rules of instances that have left are removed, unless another change comes first.
+    /// The tasks that have migrated away since the last reload.
+    migrated: BTreeSet<Ipv4Addr>,
+    /// When their rules are removed, unless another change comes first.
     reload_at: Option<Instant>,
 }
 
@@ -60,9 +62,12 @@ impl AppliedState {
     fn is_reload_due(&mut self, wanted: &FirewallRules, now: Instant) -> bool {
         let is_current = self.rules.as_ref() == Some(wanted);
         let can_wait = !is_current
-            && self.rules.as_ref().is_some_and(|rules| rules::only_removes_instances(rules, wanted));
+            && self.rules.as_ref().is_some_and(|rules| rules::only_removes(rules, wanted, &self.migrated));
         self.reload_at =
             Some(self.reload_at.unwrap_or(now + REMOVAL_DELAY)).filter(|at| can_wait && *at > now);
+        if self.reload_at.is_none() {
+            self.migrated.clear();
+        }
         !is_current && self.reload_at.is_none()
     }
 }
@@ -136,6 +141,7 @@ impl PolicyEnforcer {
                 tracing::error!("failed to update service IPs: {:#}", anyhow!(error));
             }
             let wanted = rules::rules(&assigned, &catalog, machine.config.open_nodes);
+            applied.migrated.extend(rules::migrated_away(&assigned));
             if applied.is_reload_due(&wanted, Instant::now()) {
                 applied.rules = self.apply_firewall(&machine, wanted).await;
             }
@@ -229,21 +235,26 @@ fn unified(machine: &Machine) -> Option<PathBuf> {
 mod tests {
     use super::*;
 
-    fn with_instances(names: &[&str]) -> FirewallRules {
-        let instances = names.iter().map(|name| (name.to_string(), Ipv4Addr::LOCALHOST)).collect();
+    /// Returns rules for instances whose names are the last bytes of their addresses.
+    fn with_instances(names: &[u8]) -> FirewallRules {
+        let instances = names.iter().map(|name| (name.to_string(), Ipv4Addr::new(10, 0, 0, *name))).collect();
         FirewallRules { instances, ..FirewallRules::default() }
     }
 
     #[test]
-    fn only_removals_wait_for_a_reload() {
-        let (rules, now) = (Some(with_instances(&["a", "b"])), Instant::now());
+    fn only_removals_of_migrated_tasks_wait_for_a_reload() {
+        let (rules, now) = (Some(with_instances(&[1, 2, 3])), Instant::now());
         let mut applied = AppliedState { rules, ..AppliedState::default() };
-        let mut is_due = |wanted, after| applied.is_reload_due(&wanted, now + after);
-        assert!(!is_due(with_instances(&["a", "b"]), Duration::ZERO));
-        assert!(is_due(with_instances(&["a", "c"]), Duration::ZERO));
-        assert!(is_due(FirewallRules { allow_node_access: true, ..with_instances(&["a"]) }, Duration::ZERO));
-        assert!(!is_due(with_instances(&["a"]), Duration::ZERO));
-        assert!(!is_due(with_instances(&[]), REMOVAL_DELAY / 2));
-        assert!(is_due(with_instances(&[]), REMOVAL_DELAY));
+        let mut is_due = |wanted, after| {
+            applied.migrated.extend(with_instances(&[2, 3]).instances.into_values());
+            applied.is_reload_due(&wanted, now + after)
+        };
+        assert!(!is_due(with_instances(&[1, 2, 3]), Duration::ZERO));
+        assert!(is_due(with_instances(&[1, 4]), Duration::ZERO));
+        assert!(is_due(with_instances(&[2, 3]), Duration::ZERO), "a revoked instance may still be running");
+        assert!(is_due(FirewallRules { allow_node_access: true, ..with_instances(&[1]) }, Duration::ZERO));
+        assert!(!is_due(with_instances(&[1, 2]), Duration::ZERO));
+        assert!(!is_due(with_instances(&[1]), REMOVAL_DELAY / 2));
+        assert!(is_due(with_instances(&[1]), REMOVAL_DELAY));
     }
 }

@@ -4,6 +4,7 @@
 use container_network::{FirewallRules, FloatingIpRules, MTU_MIN, PublishedPort, Service, Transport};
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::catalog::{self, Catalog};
+use dray_model::migration::Side;
 use dray_model::peer::Peer;
 use dray_model::spec::{Egress, Port, Protocol, SessionAffinity};
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,12 +68,23 @@ pub(super) fn rules(assignment: &Assignment, catalog: &Catalog, allow_node_acces
     }
 }
 
-/// Whether the only change is that instances have left. Their rules match nothing once their veth pairs are gone.
-pub(super) fn only_removes_instances(applied: &FirewallRules, wanted: &FirewallRules) -> bool {
-    let is_kept = |(name, ip): (&String, &Ipv4Addr)| applied.instances.get(name) == Some(ip);
-    wanted.floating.is_empty()
-        && wanted.instances.iter().all(is_kept)
-        && *applied == FirewallRules { instances: applied.instances.clone(), ..wanted.clone() }
+/// Returns the addresses of the tasks that have just migrated away. Their instances here are frozen and isolated.
+pub(super) fn migrated_away(assignment: &Assignment) -> impl Iterator<Item = Ipv4Addr> {
+    let outgoing = assignment.migrations.values().filter(|migration| migration.side == Side::Source);
+    outgoing
+        .filter(|migration| !assignment.tasks.contains_key(&migration.task.task))
+        .map(|migration| migration.task.ip)
+}
+
+/// Whether the only change is that the instances with the addresses `gone` have left.
+pub(super) fn only_removes(
+    applied: &FirewallRules,
+    wanted: &FirewallRules,
+    gone: &BTreeSet<Ipv4Addr>,
+) -> bool {
+    let mut rest = applied.clone();
+    rest.instances.retain(|name, ip| wanted.instances.contains_key(name) || !gone.contains(ip));
+    wanted.floating.is_empty() && rest == *wanted
 }
 
 /// The floating IPs of all tasks. For a local task, the assignment may be ahead of the catalog.
