@@ -11,6 +11,9 @@ use std::time::Duration;
 /// Maximum number of tasks whose past freeze times are remembered. The least recently frozen task is evicted
 /// first.
 const TASKS_MAX: usize = 256;
+/// The factor before the node's first migration. The costs of kernel objects were measured with idle processes; the busy
+/// applications of `make programs` take this much longer in the median.
+const INITIAL_FACTOR: f64 = 1.8;
 
 /// Bandwidth and freeze times of earlier migrations. Kept only in memory, since they are quickly measured
 /// again. Cheap to clone.
@@ -41,7 +44,7 @@ impl State {
         own.unwrap_or_else(|| {
             let mut all: Vec<f64> = self.factors.iter().map(|(_, factor)| *factor).collect();
             all.sort_by(f64::total_cmp);
-            all.get(all.len().saturating_sub(1) / 2).copied().unwrap_or(1.0)
+            all.get(all.len().saturating_sub(1) / 2).copied().unwrap_or(INITIAL_FACTOR)
         })
     }
 }
@@ -141,7 +144,7 @@ mod tests {
     #[test]
     fn unknown_task_gets_the_median() {
         let history = MigrationHistory::default();
-        check(&history, "web-0", 100.0);
+        check(&history, "web-0", 180.0);
         [("web-0", 70), ("db-0", 3_000), ("tiny-0", 10)]
             .iter()
             .for_each(|(name, took)| froze(&history, name, *took));
