@@ -40,7 +40,7 @@ Examples:
 closed, so redirect it: `server >/tmp/log 2>&1 &`.
 
 Everything after TASK is passed to the command; `--` is optional. clusterctl exits with the
-command's exit code. A task cannot be migrated while an exec command is running in it.";
+command's exit code. A drain or `migrate` ends the command after 10 seconds, with a warning.";
 
 #[derive(Debug, Default, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -152,9 +152,7 @@ async fn relay(
         // Cancel-safe: a partial message stays in the stream, and an unreceived signal stays pending.
         tokio::select! {
             response = output.message() => {
-                let Some(response) = response.map_err(CallError::from).context(CONNECTION_LOST)? else {
-                    anyhow::bail!(CONNECTION_LOST);
-                };
+                let response = response.map_err(stream_error)?.context(CONNECTION_LOST)?;
                 if let Some(code) = show(response, out)? {
                     return Ok(code);
                 }
@@ -190,6 +188,13 @@ pub(super) async fn termination_signal(terminated: &mut Signal, hung_up: &mut Si
         _ = terminated.recv() => 15,
         _ = hung_up.recv() => 1,
     }
+}
+
+/// Explains why a command's output has ended early. If the node has ended the command, it says so itself.
+fn stream_error(status: tonic::Status) -> anyhow::Error {
+    let is_ended = status.code() == tonic::Code::FailedPrecondition;
+    let error = anyhow::Error::from(CallError::from(status));
+    if is_ended { error } else { error.context(CONNECTION_LOST) }
 }
 
 #[cfg(test)]

@@ -206,6 +206,7 @@ fn drain_knows_blockers_and_waits_for_transient_ones() -> Result<()> {
         let ended = wait::until("the exec command to be ended", 2 * WAIT_TIMEOUT, || Ok(exec.try_wait()?))?;
         let said = String::from_utf8(exec.wait_with_output()?.stderr)?;
         ensure!(!ended.success() && said.contains("its task is migrating"), "{said}");
+        ensure!(!said.contains("connection lost"), "{said}");
         ensure!(
             cluster.task(task)?.node == source,
             "the task was frozen despite a process without descriptors"
@@ -223,6 +224,24 @@ fn drain_knows_blockers_and_waits_for_transient_ones() -> Result<()> {
         ensure!(cluster.migrations()?.len() == 1, "the drain needed several attempts");
         ensure!(cluster.events()?.iter().any(|event| event.reason == "MigrationWaiting"), "no event");
         wait_for_row(cluster, &["yes"])
+    })
+}
+
+#[test]
+fn job_left_behind_by_a_terminal_migrates() -> Result<()> {
+    with_cluster("job", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        let task = &start(cluster, "job", &[])?;
+        let script = "trap '' HUP; exec 3<&0; sleep 999 <&3 >/dev/null 2>&1 &";
+        let terminal = nix::pty::openpty(None, None)?;
+        let exec = cluster
+            .command(&["exec", "-it", task, "--", "sh", "-c", script])?
+            .stdin(terminal.slave)
+            .output()?;
+        ensure!(exec.status.success(), "{exec:?}");
+        cluster.migrate_and_wait(task, &source_and_target(cluster, task)?.1)?;
+        ensure!(cluster.processes_of(task)?.into_values().flatten().count() == 2, "the job is gone");
+        Ok(())
     })
 }
 
