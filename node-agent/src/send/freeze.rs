@@ -37,11 +37,10 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 /// How long a CRIU dump may take before the freeze is reported to the leader, which then starts its deadline for frozen
-/// tasks. Each report costs a Raft entry, so a quick freeze is reported only once the task has been sent.
+/// tasks. A shorter freeze is reported after the dump, because reporting takes time.
 const FREEZE_REPORT_DELAY: Duration = Duration::from_millis(500);
-/// The delay for a freeze with a limit, and after the dump. An attempt that thaws for a pending handshake must not start the
-/// leader's clock.
-const SHORT_REPORT_DELAY: Duration = Duration::from_millis(30);
+/// The delay for a freeze with a limit. An attempt that thaws for a pending handshake must not start the leader's clock.
+const LIMITED_FREEZE_REPORT_DELAY: Duration = Duration::from_millis(30);
 /// Interval between warnings that CRIU still holds a container whose dump was canceled.
 const STUCK_DUMP_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -231,7 +230,7 @@ async fn report_slow_freeze(
     id: &InstanceId,
 ) -> Infallible {
     if froze.await.is_ok() {
-        let delay = if attempt.is_limited { SHORT_REPORT_DELAY } else { FREEZE_REPORT_DELAY };
+        let delay = if attempt.is_limited { LIMITED_FREEZE_REPORT_DELAY } else { FREEZE_REPORT_DELAY };
         attempt.cancel.run_until_cancelled(sleep(delay)).await;
         source.node.send_event(id, InstanceEvent::Froze).await;
     }
@@ -247,13 +246,6 @@ async fn report_slow_freeze(
         let waited = started.elapsed().as_secs();
         tracing::warn!(instance = %id, "CRIU still holds the container {waited} s after the dump was canceled");
     }
-}
-
-/// Notifies the node's event loop if sending a dumped container takes long.
-pub(super) async fn report_slow_transfer(source: &MigrationSource, id: &InstanceId) -> Infallible {
-    sleep(SHORT_REPORT_DELAY).await;
-    source.node.send_event(id, InstanceEvent::Froze).await;
-    std::future::pending().await
 }
 
 fn failed(source: &MigrationSource, id: &InstanceId, ended: Option<DumpThreadResult>) -> DumpFailure {

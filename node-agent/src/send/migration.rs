@@ -10,9 +10,7 @@
 //! the container and only [`super::kill`] terminates it, each as decided in the Raft log.
 
 use super::execs::ExecEviction;
-use super::freeze::{
-    CompletedDump, DumpFailure, FreezeAttempt, RemainingState, RunningDump, report_slow_transfer,
-};
+use super::freeze::{CompletedDump, DumpFailure, FreezeAttempt, RemainingState, RunningDump};
 use super::memory::MemorySender;
 use super::precopy::Precopy;
 use super::progress::ProgressReporter;
@@ -37,6 +35,7 @@ use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{MigrationParams, MigrationStats};
 use dray_model::spec::{MigrationMode, OnTimeout, Verification};
+use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -53,6 +52,8 @@ const CONNECTION_SETTLE_TIME: Duration = Duration::from_millis(3);
 /// Delay before the first retry of a failed attempt to freeze and dump a container. Doubles for each of the
 /// next three retries.
 const FREEZE_RETRY_DELAY: Duration = Duration::from_millis(5);
+/// How long after its dump a task may be sent without a separate report of the freeze.
+const QUICK_TRANSFER_TIME: Duration = Duration::from_millis(30);
 
 /// The parameters for copying a task's state, either to a migration's target or into a checkpoint.
 #[derive(Debug, Clone)]
@@ -352,8 +353,17 @@ impl OutgoingTransfer<'_> {
             // The stream is dropped with this transfer, which also ends the target's side.
             sent = sending => sent.context("failed to send the final state"),
             () = self.cancel.cancelled() => Err(anyhow!("transfer canceled")),
-            never = report_slow_transfer(self.source, self.id) => match never {},
+            never = self.report_freeze() => match never {},
         }
+    }
+
+    /// Tells the node's event loop that the task is frozen. A quick migration saves that Raft entry, because its result follows.
+    async fn report_freeze(&self) -> Infallible {
+        if self.request.migration.is_some() && self.request.params.max_downtime_ms.is_none() {
+            tokio::time::sleep(QUICK_TRANSFER_TIME).await;
+        }
+        self.source.node.send_event(self.id, InstanceEvent::Froze).await;
+        std::future::pending().await
     }
 }
 

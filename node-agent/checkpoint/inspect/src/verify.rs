@@ -41,7 +41,7 @@ use crate::manifest::{SNAPSHOT_FILE, StdioPipes};
 use crate::spec::{DumpSpec, RestoreSpec, TcpRestoreMode};
 use crate::validation::AddedRestriction;
 use checkpoint_process::freezer::Freezer;
-use checkpoint_process::threads::BackgroundJob;
+use checkpoint_process::threads::{BackgroundJob, THIS_THREAD, raise_priority};
 use container::{Container, Side};
 use contents::ContentChecksums;
 pub use contents::has_contents;
@@ -94,6 +94,7 @@ impl EarlyInspection {
     /// mappings.
     pub fn start(init: i32, freezer: Freezer) -> Self {
         Self(BackgroundJob::spawn(move || {
+            raise_priority(THIS_THREAD);
             let container = Container::find(init, &freezer, Side::Source)?;
             Inspection::mappings(&container).map(|inspection| (container, inspection))
         }))
@@ -113,6 +114,7 @@ impl EarlyInspection {
         }
         let (numbers, stdio) = (inspection.threads(&container).map_err(VerifyError::Inspect)?, spec.stdio);
         Ok(PendingSnapshot(BackgroundJob::spawn(move || {
+            raise_priority(THIS_THREAD);
             let has = inspection.processes(&container, &numbers)?.finish(&container, stdio)?;
             Ok(CapturedSnapshot {
                 snapshot: has.encode()?,

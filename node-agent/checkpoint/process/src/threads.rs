@@ -22,10 +22,7 @@ pub struct BackgroundJob<T>(io::Result<JoinHandle<io::Result<T>>>);
 impl<T: Send + 'static> BackgroundJob<T> {
     /// Starts the job. A failure to do so is reported by [`BackgroundJob::join`].
     pub fn spawn(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Self {
-        Self(thread::Builder::new().name("freeze-job".to_owned()).spawn(|| {
-            raise_priority(THIS_THREAD);
-            work()
-        }))
+        Self(thread::Builder::new().name("freeze-job".to_owned()).spawn(work))
     }
 
     /// Waits for the job's result.
