@@ -314,7 +314,7 @@ fn migrate_dry_run_reports_blockers_and_estimate() {
     assert_eq!(code, 0);
     assert!(out.starts_with("redis-0 can be migrated from node-1 to node-2 (dry run)\n"), "{out}");
     assert!(out.contains("3 processes with 64Mi of memory"), "{out}");
-    assert!(out.contains("freeze time: at least 60.0 ms of the 100ms budget;"), "{out}");
+    assert!(out.contains("freeze time: about 60.0 ms, plus the last dirty pages"), "{out}");
     let (code, out, _) = Schedulers::new().with(script(true)).run("migrate redis-0 --dry-run -o json");
     let json: serde_json::Value = serde_json::from_str(&out).unwrap();
     assert_eq!((code, json["findings"][0]["severity"].as_str()), (1, Some("blocker")));
@@ -382,7 +382,7 @@ fn drain_completes_when_no_task_is_running() {
     for (moves, expected) in [(true, 0), (false, 1)] {
         let schedulers = Schedulers::new().with(draining(vec![("web-0", Running)], moves));
         let (code, _, err) = schedulers.run("drain node-1 --dry-run");
-        assert!(code == expected && err.contains("tasks were not inspected"), "{err}");
+        assert!(code == expected && err.contains("from the last periodic check"), "{err}");
     }
 }
 

@@ -52,7 +52,7 @@ Examples:
 The exit code is 1 if tasks remain (or would remain) on the node, or if the node is lost before
 they have migrated. Ctrl-C only stops waiting; the drain continues.";
 
-const DRY_RUN_NOTE: &str = "tasks were not inspected for migration blockers; to check a task, run `clusterctl migrate TASK --dry-run`";
+const DRY_RUN_NOTE: &str = "migration blockers are from the last periodic check; to check a task now, run `clusterctl migrate TASK --dry-run`";
 
 const BLOCKED_TASKS_HINT: &str = "if a task cannot be migrated, `clusterctl restart WORKLOAD` restarts all tasks of its \
     workload, discarding their memory; tasks without volumes then leave the node. With `migration.fallback: restart`, a drain does that";

@@ -223,7 +223,7 @@ fn phase_line(migration: &Migration, i: usize) -> String {
     let time = &migration.history[i];
     let phase = enum_name::of(time.phase());
     match i.checked_sub(1).and_then(|i| migration.history.get(i)) {
-        Some(before) => format!("{phase:<10} {:>9}", span(time.at.ms().saturating_sub(before.at.ms()))),
+        Some(before) => format!("{phase:<10} after {}", span(time.at.ms().saturating_sub(before.at.ms()))),
         None => phase,
     }
 }

@@ -198,7 +198,10 @@ fn check_policy(found: &mut Violations<'_>, policy: &MigrationPolicy) {
     found.check(policy.downtime_budget < policy.timeout, "downtimeBudget", problem);
     if let Some(limit) = policy.max_downtime {
         found.check_duration("maxDowntime", limit, Duration::from_millis(1)..=DAY);
-        let problem = format!("{} must not be less than downtimeBudget ({budget})", format_duration(limit));
+        let problem = format!(
+            "{} must not be less than downtimeBudget ({budget}): lower that too",
+            format_duration(limit)
+        );
         found.check(limit >= policy.downtime_budget, "maxDowntime", problem);
     }
     if let Some(bandwidth) = policy.bandwidth.filter(|bandwidth| bandwidth.0 < BANDWIDTH_MIN) {

@@ -104,21 +104,21 @@ fn costs(estimate: &MigrationEstimate, params: &MigrationParams) -> Vec<String> 
     lines
 }
 
-/// Formats the estimate of how long a migration will freeze the task. The estimate is complete only for
-/// stop-and-copy; otherwise it is a lower bound, because the freeze time also depends on how fast the task
-/// dirties memory.
+/// Formats the estimate of how long a migration will freeze the task, and what follows if that is too long. With pre-copy,
+/// the estimate leaves out the memory that the task dirties meanwhile.
 fn format_freeze_estimate(estimate: &MigrationEstimate, params: &MigrationParams) -> String {
-    let (took, budget) = (micros(estimate.freeze.us()), manifest_duration(params.downtime_budget.ms()));
-    let fits = estimate.freeze.us() <= params.downtime_budget.us();
-    match (params.engine() == TrackingEngine::None, fits) {
-        (true, true) => format!("freeze time: about {took}, within the {budget} budget"),
-        (true, false) => format!("freeze time: about {took}, exceeds the {budget} budget"),
-        (false, true) => format!(
-            "freeze time: at least {took} of the {budget} budget; the rest depends on the dirty rate, which is \
-             measured during pre-copy"
-        ),
-        (false, false) => format!("freeze time: at least {took}, exceeds the {budget} budget"),
-    }
+    let (freeze_us, budget) = (estimate.freeze.us(), manifest_duration(params.downtime_budget.ms()));
+    let verdict = if (1..freeze_us).contains(&params.max_downtime.us()) {
+        let limit = manifest_duration(params.max_downtime.ms());
+        format!("over the maxDowntime of {limit}, so the migration would probably be aborted")
+    } else if freeze_us > params.downtime_budget.us() {
+        format!("over the {budget} budget, which doesn't stop the migration (see --max-downtime)")
+    } else if params.engine() == TrackingEngine::None {
+        format!("within the {budget} budget")
+    } else {
+        format!("plus the last dirty pages, within the {budget} budget")
+    };
+    format!("freeze time: about {}, {verdict}", micros(freeze_us))
 }
 
 #[cfg(test)]
@@ -131,6 +131,7 @@ mod tests {
         let agreed = MigrationParams {
             engine: engine.into(),
             downtime_budget: from_ms(100),
+            max_downtime: from_ms(500),
             ..MigrationParams::default()
         };
         assert_eq!(
@@ -143,15 +144,20 @@ mod tests {
     }
 
     #[test]
-    fn freeze_estimate_is_lower_bound_with_precopy() {
+    fn freeze_estimate_says_what_follows() {
         check(TrackingEngine::None, 60_000, "freeze time: about 60.0 ms, within the 100ms budget");
-        check(TrackingEngine::None, 900_000, "freeze time: about 900 ms, exceeds the 100ms budget");
-        check(
-            TrackingEngine::WriteProtect,
+        let with_precopy = |freeze_us, expected| check(TrackingEngine::WriteProtect, freeze_us, expected);
+        with_precopy(
             60_000,
-            "freeze time: at least 60.0 ms of the 100ms budget; the rest depends on the dirty rate, which is \
-             measured during pre-copy",
+            "freeze time: about 60.0 ms, plus the last dirty pages, within the 100ms budget",
         );
-        check(TrackingEngine::SoftDirty, 900_000, "freeze time: at least 900 ms, exceeds the 100ms budget");
+        with_precopy(
+            400_000,
+            "freeze time: about 400 ms, over the 100ms budget, which doesn't stop the migration (see --max-downtime)",
+        );
+        with_precopy(
+            900_000,
+            "freeze time: about 900 ms, over the maxDowntime of 500ms, so the migration would probably be aborted",
+        );
     }
 }

@@ -50,6 +50,12 @@ pub(super) fn check_sandbox(found: &mut Violations<'_>, container: &Container) {
         "init",
         "can't be set with `systemd`, which must be PID 1",
     );
+    let is_root = |user: &String| matches!(user.split(':').next(), Some("0" | "root"));
+    found.check(
+        !container.systemd || container.user.iter().all(is_root),
+        "user",
+        "must be root with `systemd`",
+    );
     check_io(found, container);
     check_tmpfs(found, container);
     check_capabilities(&mut found.within("securityContext.capabilities"), &container.security_context);
@@ -142,6 +148,7 @@ mod tests {
             (json!({"ulimits": {"nofile": 3}}), ".ulimits.nofile: 3 is out of range"),
             (json!({"shmSize": "1Ki"}), ".shmSize"),
             (json!({"systemd": true, "init": true}), ".init: can't be set with `systemd`"),
+            (json!({"systemd": true, "user": "1000"}), ".user: must be root"),
             (json!({"ioLimits": {"writeBps": 0}}), ".ioLimits.writeBps: is too low"),
             (json!({"ioLimits": {"readIops": 1}}), ".ioLimits.readIops: is too low"),
             (json!({"ioLimits": {"readIops": 100}}), ".ioLimits: applies only to volumes"),

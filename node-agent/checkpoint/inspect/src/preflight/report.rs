@@ -86,7 +86,7 @@ pub enum Blocker {
     },
     /// The freeze would be far longer than the user accepts.
     #[error(
-        "the task would be frozen for about {predicted_ms} ms, mostly for its {costliest}: reduce their number, or allow that with `migration.maxDowntime` or --max-downtime"
+        "the task would be frozen for {predicted_ms} ms or more, mostly for its {costliest}: reduce their number, or allow that with `migration.maxDowntime` or --max-downtime"
     )]
     LongFreeze { predicted_ms: u64, costliest: String },
     /// The leaders of a running process's group and of its session are different zombies. CRIU's restore would hang.
