@@ -167,5 +167,8 @@ async fn progress_is_visible_on_all_schedulers_until_commit() {
     })
     .await;
     let phases: Vec<_> = migration(lab.admin(follower)).await.history.iter().map(|t| t.phase()).collect();
-    assert_eq!(phases, [Requested, Reserved, Prepared, PreCopy, Restored, Committed]);
+    assert_eq!(
+        phases,
+        [Requested, Reserved, Prepared, PreCopy, wire::MigrationPhase::Frozen, Restored, Committed]
+    );
 }

@@ -76,9 +76,15 @@ impl FileNameCache {
 }
 
 /// Returns a file's name without its directory, which may be mounted at several paths. A memfd counts as a
-/// deleted file, because CRIU restores shared anonymous memory as a memfd.
+/// deleted file, because CRIU restores shared anonymous memory as a memfd. A packet ring's socket gets a new inode number.
 fn base_name(path: &str) -> &str {
-    if path.starts_with("/memfd:") { ProcDir::DELETED } else { path.rsplit('/').next().unwrap_or(path) }
+    if path.starts_with("/memfd:") {
+        ProcDir::DELETED
+    } else if path.starts_with("socket:[") {
+        "socket"
+    } else {
+        path.rsplit('/').next().unwrap_or(path)
+    }
 }
 
 /// Parses `smaps`, where each mapping starts with a line like `55d0-55d2 r-xp 00002000 00:2f 417 /bin/sh` and
@@ -161,6 +167,11 @@ mod tests {
         });
         let rendered: Vec<_> = compared(Side::Source, all.collect()).iter().map(Mapping::to_string).collect();
         assert_eq!(rendered, ["8K rd a+0", "4K rd a+1000", "8K rd", "4K rd wf"]);
+    }
+
+    #[test]
+    fn socket_is_named_without_its_inode() {
+        assert_eq!(["socket:[7]", "/lib/socket:[7]"].map(base_name), ["socket", "socket:[7]"]);
     }
 
     #[test]
