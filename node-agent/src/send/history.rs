@@ -12,7 +12,7 @@ use std::time::Duration;
 /// first.
 const TASKS_MAX: usize = 256;
 /// The factor before the node's first migration. The costs of kernel objects were measured with idle processes; the busy
-/// applications of `make programs` take this much longer in the median.
+/// applications of `make programs` take about this much longer.
 const INITIAL_FACTOR: f64 = 1.8;
 
 /// Bandwidth and freeze times of earlier migrations. Kept only in memory, since they are quickly measured
