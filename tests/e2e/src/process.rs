@@ -154,19 +154,6 @@ pub fn namespaces(pid: i32) -> BTreeSet<u64> {
     ["net", "mnt"].into_iter().filter_map(|kind| inode(kind).ok()).collect()
 }
 
-/// Returns whether a container is being killed, that is, whether the init of its PID namespace is dying. The
-/// other processes die with it. Frozen ones stay frozen until then, although the freezer no longer reports
-/// the cgroup as frozen.
-#[must_use]
-pub fn is_init_dying(pids: &[i32]) -> bool {
-    let is_init = |pid: &i32| {
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-        let inside = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
-        inside.is_some_and(|pids| pids.split_whitespace().nth(1) == Some("1"))
-    };
-    pids.iter().any(|pid| is_init(pid) && is_dying(*pid))
-}
-
 /// Returns whether a process has exited or has SIGKILL pending, so that it will execute no more instructions.
 #[must_use]
 pub fn is_dying(pid: i32) -> bool {
@@ -178,19 +165,19 @@ pub fn is_dying(pid: i32) -> bool {
     ended || (pending("SigPnd:") | pending("ShdPnd:")) & (1 << 8) != 0
 }
 
-/// Returns whether a process is frozen by the cgroup v1 or v2 freezer. Also true if the process has exited.
+/// Returns whether the cgroup v1 or v2 freezer keeps a process from running. Also true if the process has exited.
+///
+/// This reads what the freezer is set to. Its reported state (`frozen` in `cgroup.events`) is off whenever a killed
+/// process is exiting, although the others stay frozen.
 #[must_use]
 pub fn is_frozen(pid: i32) -> bool {
     let Ok(text) = std::fs::read_to_string(format!("/proc/{pid}/cgroup")) else { return true };
-    let file_contains =
-        |file: &str, words: &str| std::fs::read_to_string(file).is_ok_and(|message| message.contains(words));
+    let is_set = |file: &str| std::fs::read_to_string(file).is_ok_and(|value| value.trim() == "1");
     text.lines().filter_map(|line| line.split_once(':')).any(|(_, line)| match line.split_once(':') {
-        Some(("freezer", path)) => {
-            file_contains(&format!("/sys/fs/cgroup/freezer{path}/freezer.state"), "FROZEN")
+        Some(("freezer", path)) => is_set(&format!("/sys/fs/cgroup/freezer{path}/freezer.self_freezing")),
+        Some(("", path)) => {
+            ["", "/unified"].iter().any(|top| is_set(&format!("/sys/fs/cgroup{top}{path}/cgroup.freeze")))
         }
-        Some(("", path)) => ["", "/unified"]
-            .iter()
-            .any(|top| file_contains(&format!("/sys/fs/cgroup{top}{path}/cgroup.events"), "frozen 1")),
         Some(_) | None => false,
     })
 }

@@ -128,8 +128,7 @@ impl Cluster {
         let all = self.processes_of(task)?;
         let awake = all
             .into_iter()
-            .filter(|(_, pids)| !pids.iter().all(|pid| process::is_frozen(*pid) || process::is_dying(*pid)))
-            .filter(|(_, pids)| !process::is_init_dying(pids));
+            .filter(|(_, pids)| !pids.iter().all(|pid| process::is_frozen(*pid) || process::is_dying(*pid)));
         Ok(awake.map(|((node, _), _)| node).collect())
     }
 
