@@ -22,7 +22,7 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("spec", "mayBeMissing maxUnavailable minAvailable", "use `disruptionBudget: { maxUnavailable: 1 }`"),
     ("spec", "hosts extra_hosts", "use `hostAliases: { NAME: ADDRESS }`"),
     ("spec", "affinity", "use `sessionAffinity: clientIP` for connections, or `template.affinity` for placement"),
-    ("spec", "containers initContainers nodeSelector tolerations", "move it into `spec.template`"),
+    ("spec", "containers initContainers nodeSelector tolerations cpuBaseline", "move it into `spec.template`"),
     ("spec", CONTAINER_FIELDS, "move it into a container: `template: { containers: [{ image: nginx }] }`"),
     ("spec", "volumes volumeClaimTemplates storage", VOLUMES),
     ("spec", "loadBalancerIP externalIPs", "use `floatingIP: ADDRESS`, from an IpPool"),
@@ -38,6 +38,9 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("spec", "startingDeadlineSeconds", "use `cron: { startingDeadline: 1h }`"),
     ("spec", "suspend", "use `cron: { suspended: true }`"),
     ("spec", "successfulJobsHistoryLimit failedJobsHistoryLimit", UNSUPPORTED),
+    ("spec", "maxDowntime downtimeBudget", "move it into `migration`"),
+    ("migration", "cpuBaseline", "move it into `spec.template`"),
+    ("migration", "allowRseq", "move it into a container's `securityContext`"),
     ("cron", "successfulJobsHistoryLimit failedJobsHistoryLimit", UNSUPPORTED),
     ("cron", "suspend", "use `suspended`"),
     ("spec", "restart restartPolicy", RESTART),
@@ -87,6 +90,8 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("container", "entrypoint", "use a list: `command: [sh, -c]`; Docker's command is `args: [...]`"),
     ("container", "port containerPort expose", "use `ports: [{ port: 80 }]`"),
     ("container", "restart", RESTART),
+    ("container", "cpuBaseline", "move it into `spec.template`"),
+    ("container", "allowRseq", "move it into `securityContext`"),
     ("container", "restartPolicy", "list a sidecar in `containers`, after the main container; `template.restart` applies to all"),
     ("container", "env_file envFrom", "list each variable: `env: [{ name: A, secret: NAME/KEY }]`, or `config: NAME/KEY`"),
     ("container", "deploy", "use `spec.replicas`, `spec.update` and the container's `resources`"),
@@ -135,7 +140,7 @@ const FIELDS: &[(&str, &str, &str)] = &[
 ];
 
 /// The fields of a container that users also try on the workload or its template.
-const CONTAINER_FIELDS: &str = "image command args env ports resources user workingDir files tmpfs securityContext healthcheck readinessProbe livenessProbe lifecycle";
+const CONTAINER_FIELDS: &str = "image command args env ports resources user workingDir files tmpfs securityContext healthcheck readinessProbe livenessProbe lifecycle systemd";
 
 const UNSUPPORTED: &str = "remove it: Dray has no such setting";
 const RESTART: &str = "use `restart: { mode: MODE }` in `template`, where MODE is always, onFailure or never";

@@ -247,6 +247,8 @@ fn guessed_container_fields_get_a_working_example() {
         ("memory: 1Gi", "`resources: { limits:"),
         ("mounts: []", "`volumes: [{ name: data"),
         ("entrypoint: sh", "`command: [sh, -c]`"),
+        ("allowRseq: true", "move it into `securityContext`"),
+        ("cpuBaseline: native", "move it into `spec.template`"),
         ("healthcheck: {http: /healthz}", "`http: { path: /healthz, port: 80 }`"),
         ("livenessProbe: {tcp: 80}", "`tcp: { port: 5432 }`"),
         ("healthcheck: {exec: {command: [CMD-SHELL, date]}}", "use [sh, -c, '...']"),
