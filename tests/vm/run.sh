@@ -14,23 +14,26 @@ case ${1-} in kernel | cluster | reboot)
     ;;
 esac
 
-# The runtime's tests that depend most on the kernel, and all network, volume, checkpoint and Linux wrapper tests except the cost measurements.
+# The kernel tier's test binaries, as PACKAGE/TARGET: the runtime's tests that depend most on the kernel, and all network,
+# volume, checkpoint and Linux wrapper tests except the cost measurements.
+readonly kernel_tests='container-runtime/(limits|lifecycle|migrate)|container-network/network|dray-e2e/e2e|'\
+'container-volume/(container_)?volume|container-checkpoint/([^f].*|files)|checkpoint-.*/checkpoint_.*|dray-linux/dray_linux'
+# The packages whose programs those tests start.
+readonly kernel_programs='(container-.*|dray-e2e|dray-load)/.*'
+
+# Builds the whole workspace, as `make test` does, and prints cargo's messages about the kernel tier's binaries. Building
+# single packages would compile their dependencies again, with other features.
 build_tests() {
-    local test='cargo test --locked --no-run --message-format=json'
-    $test -p container-runtime --test=limits --test=lifecycle --test=migrate
-    $test -p container-network --test=network
-    $test -p container-volume --lib --test=volume
-    $test -p container-checkpoint --lib --test='[!f]*' --test=files
-    $test -p 'checkpoint-*' -p dray-linux --lib
-    $test -p dray-e2e --test=e2e
-    cargo build --locked --message-format=json -p dray-load
+    cargo build --locked --workspace --bins --tests --message-format=json-render-diagnostics |
+        jq -c --arg tests "$kernel_tests" --arg programs "$kernel_programs" 'select(.executable)
+            | (if .profile.test then $tests else $programs end) as $wanted
+            | select(.package_id + "/" + .target.name | sub("@[^/]*"; "") | test("#(\($wanted))$"))'
 }
 
 tests/vm/image/build.sh
 for tier in "${tiers[@]}"; do
     if [[ $tier == kernel ]]; then
-        # Build the whole workspace, as the other tests do, so that their build artifacts are reused.
-        cargo build --locked --workspace --all-targets
+        deploy/host/install-tools.sh jq
         build_tests >target/vm/tests.json
         run=(target/debug/dray-vm run kernel --tests target/vm/tests.json)
     else
