@@ -103,7 +103,10 @@ impl Node {
         }
         self.agent.jobs.insert(id.clone(), job.clone());
         self.schedule_failpoint(id, job.number, Failpoint::SourceFrozen, 0, fabric);
-        Some(InstanceEvent::Froze)
+        // A transfer that ends first is reported without its freeze.
+        let report = NodeTimer::Work(id.clone(), job.number, JobStep::ReportFreeze);
+        self.after(fabric.rng.range(0..60), report, fabric);
+        None
     }
 
     /// Thaws a frozen instance and restores its CPU quota. Kills the instance if it is no longer assigned or

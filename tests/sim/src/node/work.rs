@@ -52,6 +52,8 @@ pub enum JobStep {
     Freeze,
     /// The source has finished the dump.
     Dumped,
+    /// The source reports that the task is frozen.
+    ReportFreeze,
     /// The deadline expires for the peer to continue after the given round.
     Timeout(u32),
     /// The job was asked to cancel.
@@ -140,6 +142,7 @@ impl Node {
             JobStep::Scan => self.scan(id, job, fabric),
             JobStep::Freeze => self.freeze(id, job, fabric),
             JobStep::Dumped => self.dumped(id, job, fabric),
+            JobStep::ReportFreeze => Some(InstanceEvent::Froze),
             JobStep::Timeout(round) => self.on_timeout(id, &job.task, round),
             JobStep::Cancelled => self.cancel(id, job),
         };
