@@ -2,17 +2,17 @@
 
 use crate::wire::{MalformedMessage, RawMessage};
 
-pub(crate) const ENTRY_KIND: u32 = 1;
+pub const ENTRY_KIND: u32 = 1;
 const ENTRY_ID: u32 = 2;
-pub(crate) const ENTRY_REGULAR: u32 = 3;
-pub(crate) const KIND_REGULAR: u32 = 1;
+pub const ENTRY_REGULAR: u32 = 3;
+pub const KIND_REGULAR: u32 = 1;
 /// The ID, flags and offset have the same numbers for memfds and regular files.
-pub(crate) const ID: u32 = 1;
+pub const ID: u32 = 1;
 pub(crate) const FLAGS: u32 = 2;
 pub(crate) const OFFSET: u32 = 3;
 pub(crate) const REGULAR_OWNER: u32 = 5;
-pub(crate) const REGULAR_NAME: u32 = 6;
-pub(crate) const REGULAR_IS_EXTERNAL: u32 = 9;
+pub const REGULAR_NAME: u32 = 6;
+pub const REGULAR_IS_EXTERNAL: u32 = 9;
 
 /// Returns the highest ID in `files.img`.
 pub(crate) fn last_id(files: &[RawMessage<'_>]) -> Result<u32, MalformedMessage> {

@@ -9,7 +9,7 @@ pub mod cgroup_attach;
 mod cgroups;
 pub mod cow;
 pub mod executables;
-mod files;
+pub mod files;
 pub mod ghosts;
 pub mod image;
 pub mod jail;

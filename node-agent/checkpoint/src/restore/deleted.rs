@@ -17,7 +17,8 @@ use dray_linux::error::OsContext;
 /// Patches the images, which are validated afterwards. Each deleted file is in the root of its mount under a temporary
 /// name, which this removes.
 pub(super) fn hand_over(spec: &RestoreSpec, received: &[ReceivedMemfd]) -> Result<(), RestoreError> {
-    let ghosts = if received.is_empty() { Vec::new() } else { ghosts::list(&spec.images)? };
+    let has_deleted = received.iter().any(|file| matches!(file.origin.kind, MemfdKind::Deleted { .. }));
+    let ghosts = if has_deleted { ghosts::list(&spec.images)? } else { Vec::new() };
     for ReceivedMemfd { origin, .. } in received {
         let MemfdKind::Deleted { mount } = &origin.kind else { continue };
         let staged =

@@ -12,17 +12,17 @@ use super::paths::{FinalSymlink, MountTree};
 use super::processes::NET_RAW;
 use super::{ImageValidationError, RestoreSecurityContext, require};
 use crate::manifest::SHARED_PIDS_KEY;
+use checkpoint_criu::files::{
+    ENTRY_KIND, ENTRY_REGULAR, ID, KIND_REGULAR, REGULAR_IS_EXTERNAL, REGULAR_NAME,
+};
 use checkpoint_criu::memfds::INHERIT_KEY_PREFIX;
 use checkpoint_criu::wire::{MalformedMessage, RawMessage};
 
-const FILE_KIND: u32 = 1;
-const FILE_NAMED: u32 = 3;
-const FILE_INET: u32 = 4;
-const FILE_INOTIFY: u32 = 13;
-const FILE_UNIX: u32 = 16;
-const FILE_MEMFD: u32 = 20;
+const ENTRY_INET: u32 = 4;
+const ENTRY_INOTIFY: u32 = 13;
+const ENTRY_UNIX: u32 = 16;
+const ENTRY_MEMFD: u32 = 20;
 
-const KIND_NAMED: u32 = 1;
 const KIND_INET: u32 = 4;
 const KIND_UNIX: u32 = 5;
 const KIND_INOTIFY: u32 = 8;
@@ -33,10 +33,7 @@ const KIND_MEMFD: u32 = 18;
 /// and plugin files.
 const OTHER_KINDS: [u32; 10] = [2, 3, 6, 7, 9, 11, 13, 14, 17, 20];
 
-const NAMED_ID: u32 = 1;
-const NAMED_PATH: u32 = 6;
-const NAMED_MOUNT: u32 = 7;
-const NAMED_INHERITED: u32 = 9;
+const REGULAR_MOUNT: u32 = 7;
 const INET_TYPE: u32 = 4;
 const UNIX_NAME: u32 = 11;
 const UNIX_DIRECTORY: u32 = 14;
@@ -73,18 +70,18 @@ pub(super) fn check(
     let may_be_raw = security.capabilities & u64::from(NET_RAW) != 0;
     for file in images.read("files")?.entries() {
         let file = file?;
-        match file.number(FILE_KIND)? {
-            KIND_NAMED => add_named_file(&mut named, &file.message(FILE_NAMED)?)?,
-            KIND_MEMFD => memfds.push(file.message(FILE_MEMFD)?.number(NAMED_ID)?),
-            KIND_INET if !is_raw(&file.message(FILE_INET)?)? => {}
+        match file.number(ENTRY_KIND)? {
+            KIND_REGULAR => add_named_file(&mut named, &file.message(ENTRY_REGULAR)?)?,
+            KIND_MEMFD => memfds.push(file.message(ENTRY_MEMFD)?.number(ID)?),
+            KIND_INET if !is_raw(&file.message(ENTRY_INET)?)? => {}
             KIND_INET | KIND_PACKET => {
                 require!(
                     may_be_raw,
                     "a process has a raw socket, but the container lacks the NET_RAW capability"
                 )
             }
-            KIND_UNIX => sockets.extend(bound_path(&file.message(FILE_UNIX)?)?),
-            KIND_INOTIFY => check_watches(&file.message(FILE_INOTIFY)?, tree)?,
+            KIND_UNIX => sockets.extend(bound_path(&file.message(ENTRY_UNIX)?)?),
+            KIND_INOTIFY => check_watches(&file.message(ENTRY_INOTIFY)?, tree)?,
             kind => require!(
                 OTHER_KINDS.contains(&kind),
                 "a process has an open file of CRIU type {kind}, which is not allowed in containers"
@@ -112,22 +109,20 @@ fn add_named_file(
     named: &mut BTreeMap<u32, NamedFile>,
     file: &RawMessage<'_>,
 ) -> Result<(), ImageValidationError> {
-    let path = file.path(NAMED_PATH)?.to_owned();
+    let path = file.path(REGULAR_NAME)?.to_owned();
     // CRIU matches each path, minus its first character, against the keys of its inherited descriptors.
     let key = path.as_os_str().as_encoded_bytes().get(1..).unwrap_or_default();
     let is_key = key == SHARED_PIDS_KEY.as_bytes() || key.starts_with(INHERIT_KEY_PREFIX.as_bytes());
     require!(
-        !is_key && file.number(NAMED_INHERITED)? == 0,
+        !is_key && file.number(REGULAR_IS_EXTERNAL)? == 0,
         "{path:?} refers to a file descriptor inherited from the node"
     );
     // Ignore `O_NOFOLLOW` in the file's flags: CRIU opens mapped files with different flags.
     let final_symlink = FinalSymlink::Followed;
     // The lowest bit of a `sint32` is its sign.
-    let mount = Some(file.number(NAMED_MOUNT)?).filter(|number| file.has(NAMED_MOUNT) && number % 2 == 0);
-    let before = named.insert(
-        file.number(NAMED_ID)?,
-        NamedFile { path, final_symlink, mount: mount.map(|number| number / 2) },
-    );
+    let mount = Some(file.number(REGULAR_MOUNT)?).filter(|number| file.has(REGULAR_MOUNT) && number % 2 == 0);
+    let before = named
+        .insert(file.number(ID)?, NamedFile { path, final_symlink, mount: mount.map(|number| number / 2) });
     require!(before.is_none(), "duplicate file ID in files.img");
     Ok(())
 }
