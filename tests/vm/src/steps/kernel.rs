@@ -99,10 +99,10 @@ fn kernel_tests(lab: &mut VmTestEnv) -> Result<String> {
     Ok(format!("{passed} tests"))
 }
 
-/// Returns the commands that run all tests of a binary. Memory-heavy binaries get one command per test, to
+/// Returns the commands that run all tests of a binary. Slow binaries get one command per test, to
 /// stay within the timeout.
 fn test_commands(lab: &VmTestEnv, binary: &str) -> Result<Vec<String>> {
-    if !["runtime-migrate", "checkpoint-pager"].contains(&binary) {
+    if !["runtime-migrate", "checkpoint-pager", "volume-volume"].contains(&binary) {
         return Ok(vec![binary.to_owned()]);
     }
     let listed = lab.cluster.guest(1)?.run(&format!("{MOUNT}/tests/{binary} --list"), SHORT_TIMEOUT)?;
