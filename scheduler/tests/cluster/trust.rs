@@ -213,13 +213,9 @@ async fn rotation_shuts_out_the_old_key_and_keeps_secrets() {
         stolen.credentials(&CertificateSubject::new(Peer::User("admin".into()), Duration::from_secs(99)));
     let forged = forged.unwrap();
     until("the refusal", || async { get::<wire::Secret>(channel(&lab, 1, &forged), "db").await.err() }).await;
-    // Every attempt must fail. One whose connection closes before the request is sent lacks the hint.
-    let forger = Client::with_servers(&servers[..1], &forged).unwrap();
-    until("the hint about certificates", || async {
-        let refused = forger.get::<wire::Secret>("db").await.unwrap_err();
-        refused.to_string().contains("doesn't accept").then_some(())
-    })
-    .await;
+    let refused =
+        Client::with_servers(&servers[..1], &forged).unwrap().get::<wire::Secret>("db").await.unwrap_err();
+    assert!(refused.to_string().contains("doesn't accept"), "{refused}");
     // The node was offline throughout.
     let renewal = next_renewal(&mut attach(&lab, &node, hello("node-1")).await.unwrap()).await;
     assert!(renewal.roots == lab.key.root() && !renewal.certificate.is_empty());
