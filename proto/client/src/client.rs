@@ -4,7 +4,7 @@
 //! the next one. Writes carry a request ID, so a retried write is applied at most once.
 
 use crate::channel::Channel;
-use crate::error::CallError;
+use crate::error::{CallError, is_vague};
 use dray_proto::connect::{ChannelError, ExpectedPeer};
 use dray_proto::status::{Reason, cause, leader_hint, root_cause};
 use dray_proto::tls::Credentials;
@@ -291,8 +291,7 @@ impl RetryRound {
     /// Whether to stop retrying the request after this pass over all schedulers.
     fn is_last(&self, retry: RetryPolicy) -> bool {
         let temporary = self.tried.iter().any(|tried| tried.reason == RetryReason::Transient);
-        // TLS 1.3 refuses a client after its handshake. If that is before the request is sent, hyper drops the reason.
-        let is_vague = self.tried.iter().any(|tried| cause(&tried.status) == "connection closed");
+        let is_vague = self.tried.iter().any(|tried| is_vague(&cause(&tried.status)));
         retry == RetryPolicy::FailFast
             && !temporary
             && self.number > if is_vague { VAGUE_ROUNDS_MAX } else { 0 }

@@ -1,6 +1,6 @@
 //! Errors of API requests, formatted for users.
 
-use dray_proto::status::{Reason, violations};
+use dray_proto::status::{Reason, is_distrust, violations};
 use tonic::{Code, Status};
 
 /// The error of a failed API request.
@@ -42,13 +42,23 @@ impl From<Status> for CallError {
     }
 }
 
-fn advice(tried: &[(String, String)]) -> &'static str {
-    if tried.iter().any(|(_, error)| dray_proto::status::is_distrust(error)) {
-        return "one side doesn't accept the other's certificate: yours has expired or is from before a rotation of the \
-            cluster key, or this is another cluster; ask an admin for a new context or certificate";
+/// Whether a scheduler closed the connection without a known reason. TLS 1.3 refuses a client after its handshake. If
+/// that is before the request is sent, hyper drops the reason.
+pub(crate) fn is_vague(cause: &str) -> bool {
+    cause == "connection closed"
+}
+
+fn advice(tried: &[(String, String)]) -> String {
+    const DISTRUST: &str = "one side doesn't accept the other's certificate: yours has expired or is from before a \
+        rotation of the cluster key, or this is another cluster; ask an admin for a new context or certificate";
+    const DOWN: &str = "check that the cluster is running (for a local one, `clusterctl local status`), or specify \
+        another scheduler with --server HOST:PORT or --socket PATH\nif schedulers are lost for good, see docs/recovery.md";
+    let any = |is: fn(&str) -> bool| tried.iter().any(|(_, cause)| is(cause));
+    match (any(is_distrust), any(is_vague)) {
+        (true, _) => DISTRUST.into(),
+        (false, true) => format!("probably {DISTRUST}\notherwise, {DOWN}"),
+        (false, false) => DOWN.into(),
     }
-    "check that the cluster is running (for a local one, `clusterctl local status`), or specify another scheduler with \
-    --server HOST:PORT or --socket PATH\nif schedulers are lost for good, see docs/recovery.md"
 }
 
 /// Formats a gRPC error status from the cluster for users.
@@ -79,6 +89,22 @@ mod tests {
     use super::*;
     use dray_model::validate::Violation;
     use dray_proto::convert::ValidationError;
+
+    #[test]
+    fn closed_connection_suggests_both_causes() {
+        for (cause, certificate, down) in [
+            ("received fatal alert: UnknownCA", true, false),
+            ("connection closed", true, true),
+            ("Connection refused (os error 111)", false, true),
+        ] {
+            let advice = advice(&[("a".into(), cause.into())]);
+            assert_eq!(
+                (advice.contains("certificate"), advice.contains("is running")),
+                (certificate, down),
+                "{cause}"
+            );
+        }
+    }
 
     #[test]
     fn formats_refusals() {
