@@ -165,19 +165,30 @@ pub fn is_dying(pid: i32) -> bool {
     ended || (pending("SigPnd:") | pending("ShdPnd:")) & (1 << 8) != 0
 }
 
-/// Returns whether the cgroup v1 or v2 freezer keeps a process from running. Also true if the process has exited.
-///
-/// This reads what the freezer is set to. Its reported state (`frozen` in `cgroup.events`) is off whenever a killed
-/// process is exiting, although the others stay frozen.
+/// Returns whether the freezer has stopped a process's whole cgroup. Also true if the process has exited.
 #[must_use]
 pub fn is_frozen(pid: i32) -> bool {
+    freezer_has(pid, ("freezer.state", "FROZEN"), ("cgroup.events", "frozen 1"))
+}
+
+/// Returns whether a process's cgroup has been told to freeze. Also true if the process has exited.
+///
+/// Unlike [`is_frozen`], this holds while a killed process exits and the others stay frozen.
+#[must_use]
+pub fn is_set_to_freeze(pid: i32) -> bool {
+    freezer_has(pid, ("freezer.self_freezing", "1"), ("cgroup.freeze", "1"))
+}
+
+/// Looks for a line in a file of a process's freezer. `v1` and `v2` are the file and the line for each cgroup version.
+fn freezer_has(pid: i32, v1: (&str, &str), v2: (&str, &str)) -> bool {
     let Ok(text) = std::fs::read_to_string(format!("/proc/{pid}/cgroup")) else { return true };
-    let is_set = |file: &str| std::fs::read_to_string(file).is_ok_and(|value| value.trim() == "1");
+    let has = |top: &str, path: &str, (file, wanted): (&str, &str)| {
+        std::fs::read_to_string(format!("/sys/fs/cgroup{top}{path}/{file}"))
+            .is_ok_and(|text| text.lines().any(|line| line == wanted))
+    };
     text.lines().filter_map(|line| line.split_once(':')).any(|(_, line)| match line.split_once(':') {
-        Some(("freezer", path)) => is_set(&format!("/sys/fs/cgroup/freezer{path}/freezer.self_freezing")),
-        Some(("", path)) => {
-            ["", "/unified"].iter().any(|top| is_set(&format!("/sys/fs/cgroup{top}{path}/cgroup.freeze")))
-        }
+        Some(("freezer", path)) => has("/freezer", path, v1),
+        Some(("", path)) => has("", path, v2) || has("/unified", path, v2),
         Some(_) | None => false,
     })
 }

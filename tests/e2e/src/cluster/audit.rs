@@ -126,9 +126,9 @@ impl Cluster {
     /// being killed.
     pub fn nodes_running(&self, task: &str) -> Result<Vec<String>> {
         let all = self.processes_of(task)?;
-        let awake = all
-            .into_iter()
-            .filter(|(_, pids)| !pids.iter().all(|pid| process::is_frozen(*pid) || process::is_dying(*pid)));
+        let awake = all.into_iter().filter(|(_, pids)| {
+            !pids.iter().all(|pid| process::is_set_to_freeze(*pid) || process::is_dying(*pid))
+        });
         Ok(awake.map(|((node, _), _)| node).collect())
     }
 

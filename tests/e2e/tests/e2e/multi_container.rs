@@ -4,7 +4,7 @@ use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
-use dray_e2e::wait;
+use dray_e2e::{process, wait};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -73,7 +73,8 @@ fn migrate_with_crash(cluster: &Cluster, task: &str, point: FaultPoint) -> Resul
     let failpoint = cluster.failpoint(node, point, FaultAction::Pause)?;
     let migration = cluster.migrate(task, &target)?;
     failpoint.wait_reached()?;
-    ensure!(!cluster.nodes_running(task)?.contains(&source), "a container isn't frozen");
+    let on_source = cluster.processes_of(task)?.into_iter().filter(|((node, _), _)| *node == source);
+    ensure!(on_source.flat_map(|(_, pids)| pids).all(process::is_frozen), "a container isn't frozen");
     cluster.kill(node)?;
     drop(failpoint);
     cluster.up()?;
