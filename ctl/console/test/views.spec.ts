@@ -30,6 +30,10 @@ async function capture(page: Page, name: string) {
   }
 }
 
+/** Waits until a migration pays off again: during a capture, the browser takes CPU time from the busy tasks. */
+const waitForContention = () =>
+  expect.poll(() => ctl("rebalance --dry-run"), { timeout: 120_000 }).not.toContain("no migrations planned");
+
 test.setTimeout(600_000);
 
 test("an empty cluster, and the login", async ({ page, open, ui }) => {
@@ -63,8 +67,10 @@ test("a suggestion relieves a contended node", async ({ page, open }) => {
   await page.getByRole("link", { name: "Cluster" }).click();
   await expect(tile(page, "node-1", "search-0")).toContainText(/\dm/);
   await capture(page, "cluster");
+  await waitForContention();
   await button(page, "Rebalance…").click();
   await capture(page, "rebalance");
+  await waitForContention();
   await button(page, "Rebalance").click();
   await expect(page.locator(".arrows > path").first()).toHaveAttribute("d", /^M/);
   await page.screenshot({ path: "../../target/console/migrating.png" });
