@@ -14,7 +14,7 @@ use std::net::Ipv4Addr;
 use std::process::Child;
 use std::time::Duration;
 
-/// Number of times each application is migrated.
+/// Number of times each application is migrated by default.
 const MIGRATIONS: usize = 10;
 /// Timeout for one migration, enough for 1 GiB of memory on a busy machine.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(180);
@@ -230,7 +230,7 @@ impl<'c> AppFixture<'c> {
     pub fn migrate_under_load(&mut self, script: &str) -> Result<String> {
         let client = self.spawn_client(script)?;
         let mut predicted_freezes = Vec::new();
-        let moves = (0..MIGRATIONS).map(|number| {
+        let moves = (0..crate::migration_count(MIGRATIONS)?).map(|number| {
             if number % 2 == 0 {
                 predicted_freezes.push(self.predict_freeze()?);
             }

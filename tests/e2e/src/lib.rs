@@ -41,3 +41,8 @@ pub mod wait;
 pub fn short_or_full<T>(short: T, full: T) -> T {
     if std::env::var_os("DRAY_FULL_TESTS").is_some() { full } else { short }
 }
+
+/// Returns how often a campaign or an application's test migrates its task: `DRAY_CAMPAIGN_MIGRATIONS`, or `default`.
+pub fn migration_count(default: usize) -> anyhow::Result<usize> {
+    Ok(std::env::var("DRAY_CAMPAIGN_MIGRATIONS").map_or(Ok(default), |count| count.parse())?)
+}

@@ -161,8 +161,7 @@ fn campaign_sqlite_with_contents_verified() -> Result<()> {
 /// Migrates a Python script back and forth. Every migration must succeed, and all its writers' self-checks
 /// must pass.
 fn campaign(name: &str, program: &str, (writers, migrations): (u32, usize), verify: &str) -> Result<()> {
-    let migrations =
-        std::env::var("DRAY_CAMPAIGN_MIGRATIONS").map_or(Ok(migrations), |count| count.parse())?;
+    let migrations = dray_e2e::migration_count(migrations)?;
     with_cluster(name, TWO_NODES, |cluster| {
         start(cluster, program, json!({ "verify": verify }))?;
         let mut freezes_ms = Vec::new();
