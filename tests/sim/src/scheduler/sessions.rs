@@ -51,6 +51,9 @@ impl Scheduler {
                     self.send_to_agent(id, node, ToNode::OnHold, fabric);
                 } else if is_admitted && self.leads() && self.propose(op, Proposer::Hello(id), fabric) {
                     self.sessions.insert(id, Session { node, number: None, sent: Assignment::default() });
+                } else if !is_admitted && self.replica.as_ref().is_some_and(Replica::is_active_leader) {
+                    // As in `SessionService::admit`, a log mismatch names no leader, so the agent tries the next scheduler.
+                    self.send_to_agent(id, node, ToNode::Closed, fabric);
                 } else {
                     let leader =
                         self.replica.as_ref().and_then(|replica| replica.leader()).map(super::machine_of);
