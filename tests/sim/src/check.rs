@@ -158,6 +158,8 @@ pub struct InvariantChecker {
     pub restored: u64,
     /// Set from the loss of the log until the cluster has a generation above this one.
     pub lost_generation: Option<u64>,
+    /// While the cluster is on hold: the result of [`removed_unseen`].
+    removed_unseen: BTreeSet<InstanceId>,
     /// The checkpoints that a resumed cluster lists although no node has their files.
     pub deleted_checkpoints: BTreeSet<CheckpointName>,
     /// They have lost their groups, so they count for more than they did.
@@ -235,9 +237,14 @@ impl InvariantChecker {
         nodes: &BTreeMap<u64, Node>,
     ) -> Result<bool, InvariantViolation> {
         let Some(lost) = self.lost_generation else { return Ok(true) };
-        let mut states = schedulers.values().filter_map(Scheduler::durable_replica).map(Replica::state);
-        let Some(state) = states.find(|state| state.identity().generation() > lost) else { return Ok(false) };
-        running_tasks_are_adopted(state, nodes)?;
+        let states = || schedulers.values().filter_map(Scheduler::durable_replica).map(Replica::state);
+        let Some(state) = states().find(|state| state.identity().generation() > lost) else {
+            if let Some(on_hold) = states().find(|state| state.identity().is_on_hold()) {
+                self.removed_unseen = removed_unseen(on_hold, nodes);
+            }
+            return Ok(false);
+        };
+        running_tasks_are_adopted(state, nodes, &std::mem::take(&mut self.removed_unseen))?;
         let decided = |m: &Migration| {
             (m.id, TrackedMigration { phase: m.phase, boots: (0, 0), source_had_task: false })
         };
@@ -473,9 +480,20 @@ impl InvariantChecker {
     }
 }
 
+/// Returns the containers whose tasks the log has removed since their node's last assignment.
+fn removed_unseen(state: &State, nodes: &BTreeMap<u64, Node>) -> BTreeSet<InstanceId> {
+    let lags = |node: &&Node| state.identity().check_contains(node.assignment().position.as_ref()).is_ok();
+    let containers = nodes.values().filter(lags).flat_map(|node| node.kernel.containers.keys());
+    containers.filter(|id| state.task(&id.task).is_none()).cloned().collect()
+}
+
 /// Checks that each container that a node runs, as its assignment wants, still belongs to that node. The exception is
 /// a change that the restored log has and the node hasn't heard of.
-fn running_tasks_are_adopted(state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), InvariantViolation> {
+fn running_tasks_are_adopted(
+    state: &State,
+    nodes: &BTreeMap<u64, Node>,
+    removed: &BTreeSet<InstanceId>,
+) -> Result<(), InvariantViolation> {
     for node in nodes.values() {
         let running = node.kernel.containers.iter().filter(|(_, one)| one.state == ContainerState::Running);
         for (id, _) in running.filter(|(id, _)| {
@@ -485,7 +503,7 @@ fn running_tasks_are_adopted(state: &State, nodes: &BTreeMap<u64, Node>) -> Resu
                 task.epoch > id.epoch || (task.epoch == id.epoch && task.node == Some(node.name()))
             };
             let is_known = state.node(&node.name()).is_some_and(|known| known.is_ready());
-            if is_known && !state.task(&id.task).is_some_and(is_kept) {
+            if is_known && !removed.contains(id) && !state.task(&id.task).is_some_and(is_kept) {
                 return Err(InvariantViolation::NotAdopted { instance: id.clone(), node: node.id });
             }
         }
