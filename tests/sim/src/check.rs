@@ -482,7 +482,7 @@ impl InvariantChecker {
 
 /// Returns the containers whose tasks the log has removed since their node's last assignment.
 fn removed_unseen(state: &State, nodes: &BTreeMap<u64, Node>) -> BTreeSet<InstanceId> {
-    let lags = |node: &&Node| state.identity().check_contains(node.assignment().position.as_ref()).is_ok();
+    let lags = |node: &&Node| state.identity().check_contains(node.seen().as_ref()).is_ok();
     let containers = nodes.values().filter(lags).flat_map(|node| node.kernel.containers.keys());
     containers.filter(|id| state.task(&id.task).is_none()).cloned().collect()
 }
