@@ -103,8 +103,12 @@ for sock, *option in options:
 # Landlock, mseal, pkey_alloc, PR_SET_MDWE and F_NOTIFY
 calls = [(444, 0, 0, 1), (462, 0, 0, 0), (330, 0, 0), (157, 65, 1, 0, 0, 0), (72, 0, 1026, 0)]
 print("not offered:", [libc.syscall(*call) == -1 and ctypes.get_errno() for call in calls])
-signal.signal(signal.SIGUSR1, lambda *_: print("inotify:", struct.unpack("iI8x", os.read(inotify, 99))))
+# Only the loop prints. A handler can run in the middle of a `print`, which would mix the two lines.
+unread = []
+signal.signal(signal.SIGUSR1, lambda *_: unread.append(struct.unpack("iI8x", os.read(inotify, 99))))
 while True:
+    while unread:
+        print("inotify:", unread.pop(0))
     os.read(ticker, 8)
     with socket(AF_UNIX) as fresh:
         fresh.connect("/dev/log"), renamed.accept()
