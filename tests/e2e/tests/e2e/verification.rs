@@ -91,10 +91,9 @@ fn any_state_difference_rolls_back_migration() -> Result<()> {
             "the task restarted, or its state changed from {baseline} to {changed:?}"
         );
         cluster.ctl(&["exec", TASK, "--", "python3", "-c", "import os; os.kill(1, 10)"])?;
-        let event = wait::until("the script to read its inotify queue", WAIT_TIMEOUT, || {
-            Ok(log_lines_with_prefix(cluster, "inotify: ")?.pop())
-        })?;
-        ensure!(event == "(-1, 16384)", "the unread event must become an overflow, but is {event}");
+        next_report(cluster)?;
+        let events = log_lines_with_prefix(cluster, "inotify: ")?;
+        ensure!(events == ["(-1, 16384)"], "the unread event must become an overflow: {events:?}");
 
         cluster.configure(&away, "[migration]\nverify = \"security\"\n")?;
         // Image validation has run by now, but CRIU hasn't read this image yet. Give process 2
