@@ -176,6 +176,10 @@ fn with_ids(image: &[u8], base: u32) -> Result<Vec<u8>, &'static str> {
         return Err("entry length mismatch");
     }
     let mut namespace = UserNamespace::decode(entry).map_err(|_| "malformed user namespace entry")?;
+    // prost drops unknown fields, which would hide them from image validation.
+    if namespace.encoded_len() < entry.len() {
+        return Err("unknown field in the user namespace entry");
+    }
     for map in [&mut namespace.uid_map, &mut namespace.gid_map] {
         shift(map, base).ok_or("ID map is not a single contiguous container range")?;
     }

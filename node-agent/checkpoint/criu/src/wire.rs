@@ -74,8 +74,24 @@ pub fn join_body(entries: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
     body
 }
 
+/// Advances past the first field of an encoded message. Returns the field's number, and its bytes
+/// if it is length-delimited. Returns `None` if the message is corrupt.
+pub fn skip_field<'a>(rest: &mut &'a [u8]) -> Option<(u32, Option<&'a [u8]>)> {
+    let (field, wire) = decode_key(rest).ok()?;
+    let length = match wire {
+        WireType::Varint => return decode_varint(rest).ok().map(|_| (field, None)),
+        WireType::LengthDelimited => usize::try_from(decode_varint(rest).ok()?).ok()?,
+        WireType::SixtyFourBit => 8,
+        WireType::ThirtyTwoBit => 4,
+        WireType::StartGroup | WireType::EndGroup => return None,
+    };
+
+    let bytes = rest.split_off(..length)?;
+    Some((field, (wire == WireType::LengthDelimited).then_some(bytes)))
+}
+
 impl<'a> RawMessage<'a> {
-    pub(crate) fn parse(mut rest: &'a [u8]) -> Result<Self, MalformedMessage> {
+    pub fn parse(mut rest: &'a [u8]) -> Result<Self, MalformedMessage> {
         let mut fields = Vec::new();
         while !rest.is_empty() && fields.len() < FIELDS_MAX {
             fields.push(take_field(&mut rest).ok_or(MalformedMessage::Corrupt)?);

@@ -15,11 +15,13 @@
 //! Validation does not protect against bugs in CRIU itself. See `docs/security.md` for the consequences.
 
 mod files;
+mod format;
 mod images;
 mod mounts;
 mod namespaces;
 mod paths;
 mod processes;
+mod schema;
 mod seccomp;
 mod vdso;
 
@@ -28,7 +30,7 @@ pub use crate::spec::{KernelMount, RestoreSecurityContext};
 use checkpoint_criu::wire;
 use std::collections::BTreeSet;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
@@ -53,6 +55,10 @@ pub enum ImageValidationError {
     /// The CRIU images request something that this node does not allow, as described by the message.
     #[error("{0}")]
     Forbidden(String),
+    #[error(
+        "the CRIU images have the unknown field {field} in `{message}`: use the version of CRIU that Dray is tested with"
+    )]
+    UnknownField { message: &'static str, field: u32 },
     #[error("a checkpoint image file is not in CRIU 4 format")]
     Malformed(#[from] wire::MalformedMessage),
     #[error("failed to access {path:?}")]
@@ -92,7 +98,13 @@ pub fn validate_images(
     let tree = mounts::validate(&mut images, spec, security, mount_namespace)?;
     files::check(&images, security, &tree)?;
     locks.iter().try_for_each(check_lock)?;
+    images.check_fields()?;
     images.finish()
+}
+
+/// Checks only that Dray knows every CRIU image in a directory, and each of their fields.
+pub fn check_format(images: &Path) -> Result<(), ImageValidationError> {
+    ImageDir::open(images)?.check_fields()
 }
 
 /// Validates the descriptor and byte range of a file lock to restore. Locks come from the checkpoint's

@@ -118,6 +118,16 @@ const FORGERIES: &[Forgery] = &[
     ("seccomp filter chain refers to", |dir| set(dir, "seccomp", &[1, 2], 0)),
     ("unsupported CRIU image type", |dir| fs::write(dir.join("iptables-9.img"), "").expect("write")),
     ("unsupported CRIU image type", |dir| fs::write(dir.join("creds-1.img"), "").expect("write")),
+    ("unknown field 15 in `inventory_entry`", |dir| set(dir, "inventory", &[15], 1)),
+    ("unknown field 16 in `task_core_entry`", |dir| set(dir, "core-1.", &[3, 16], 1)),
+    ("unknown field 20 in `creds_entry`", |dir| set(dir, "core-2.", &[5, 10, 20], 1)),
+    ("unknown field 6 in `fown_entry`", |dir| set(dir, "files", &[3, 5, 6], 1)),
+    ("unknown field", |dir| set(dir, "userns", &[3], 1)),
+    ("unknown field 4 in `pipe_data_entry`", |dir| {
+        // The field is in the second entry, behind three queued bytes.
+        let image = b"MAGIC...\x02\0\0\0\x10\x03abc\x02\0\0\0\x20\x01";
+        fs::write(dir.join("fifo-data.img"), image).expect("write");
+    }),
     ("mount at \"/tmp\" is not configured", |dir| {
         edit_mount(dir, "/sys", |mount| mount.set_bytes(7, ["/tmp"]))
     }),

@@ -112,9 +112,15 @@ fn add_paths(entries: &mut Vec<Vec<u8>>) -> io::Result<()> {
     let files = entries.iter().map(|entry| File::decode(entry.as_slice())).collect::<Result<Vec<_>, _>>()?;
     let mut id = files.iter().map(|file| file.id).max().unwrap_or(0);
     for (at, mut file) in files.into_iter().enumerate() {
+        let has_unknown_fields = file.encoded_len() < entries[at].len();
         let Some(terminal) = file.terminal.as_mut().filter(|terminal| terminal.named.is_none()) else {
             continue;
         };
+        // prost drops unknown fields, which would hide them from image validation.
+        if has_unknown_fields {
+            return Err(io::Error::other("unknown field in a terminal's entry"));
+        }
+
         id += 1;
         terminal.named = Some(id);
         let (flags, owner) = (terminal.flags, terminal.owner.clone());

@@ -1,22 +1,14 @@
 //! The CRIU image directory: the allowlist of its files, and reading and rewriting images.
 
 use checkpoint_criu::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, RawMessage};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use super::format::{self, Layout};
 use super::{AddedRestriction, ImageValidationError, require};
-
-/// Allowlist of the CRIU image types that a container dump produces. Excludes types that make CRIU run
-/// binaries or reconfigure the kernel (links, routes, firewall rules, tmpfs archives, binfmt_misc, AppArmor,
-/// BPF maps), and legacy formats in which credentials and files would bypass validation.
-const ALLOWED_IMAGE_KINDS: &str = "
-    inventory pstree core ids mm pagemap pagemap-shmem pages fs seccomp cgroup
-    userns pidns timens utsns mountpoints ipcns-var ipcns-shm ipcns-msg ipcns-sem
-    files fdinfo filelocks remap-fpath ghost-file memfd pipes-data fifo-data sk-queues tcp-stream tty-info tty-data
-";
 
 /// Files that Dray adds to the CRIU image directory. CRIU ignores them.
 const OWN_FILES: [&str; 3] = ["dray.json", crate::manifest::SNAPSHOT_FILE, crate::manifest::CONTENTS_FILE];
@@ -24,8 +16,8 @@ const OWN_FILES: [&str; 3] = ["dray.json", crate::manifest::SNAPSHOT_FILE, crate
 /// A CRIU image directory that contains only allowed image types.
 pub(super) struct ImageDir<'a> {
     dir: &'a Path,
-    /// The names of the CRIU image files, without `.img`.
-    names: BTreeSet<String>,
+    /// The CRIU image files, by their names without `.img`.
+    layouts: BTreeMap<String, Layout>,
     added_restrictions: BTreeSet<AddedRestriction>,
 }
 
@@ -37,21 +29,30 @@ pub(super) struct Image {
 
 impl<'a> ImageDir<'a> {
     pub(super) fn open(dir: &'a Path) -> Result<Self, ImageValidationError> {
-        let kinds: BTreeSet<&str> = ALLOWED_IMAGE_KINDS.split_ascii_whitespace().collect();
-        let mut names = BTreeSet::new();
+        let mut layouts = BTreeMap::new();
         for entry in fs::read_dir(dir).map_err(failed(dir))? {
             let entry = entry.map_err(failed(dir))?;
             let name = entry.file_name().to_string_lossy().into_owned();
             require!(entry.file_type().map_err(failed(dir))?.is_file(), "{name:?} is not a regular file");
-            let image = name.strip_suffix(".img").filter(|image| kinds.contains(kind(image)));
+            let image = name
+                .strip_suffix(".img")
+                .and_then(|image| Some((image.to_owned(), Layout::of(kind(image))?)));
             require!(image.is_some() || OWN_FILES.contains(&&*name), "unsupported CRIU image type {name:?}");
-            names.extend(image.map(str::to_owned));
+            layouts.extend(image);
         }
-        Ok(Self { dir, names, added_restrictions: BTreeSet::new() })
+        Ok(Self { dir, layouts, added_restrictions: BTreeSet::new() })
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
-        self.names.contains(name)
+        self.layouts.contains_key(name)
+    }
+
+    /// Fails if any image has a protobuf field that Dray doesn't know.
+    pub(super) fn check_fields(&self) -> Result<(), ImageValidationError> {
+        for (name, layout) in &self.layouts {
+            format::check_image(&self.dir.join(format!("{name}.img")), magic_bytes(name), *layout)?;
+        }
+        Ok(())
     }
 
     /// Reads a CRIU image file. Fails if it is missing or too large.
@@ -121,8 +122,12 @@ impl Image {
 
     /// Splits the CRIU image file into its magic numbers, which CRIU checks, and its body.
     fn split(&self) -> (&[u8], &[u8]) {
-        self.bytes.split_at_checked(if self.name == "inventory" { 4 } else { 8 }).unwrap_or_default()
+        self.bytes.split_at_checked(magic_bytes(&self.name)).unwrap_or_default()
     }
+}
+
+fn magic_bytes(name: &str) -> usize {
+    if name == "inventory" { 4 } else { 8 }
 }
 
 /// Strips an entry of CRIU's cgroup image (`cgroup.proto`) down to the cgroup set IDs, which threads refer
