@@ -5,6 +5,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . deploy/host/apt.sh
 . deploy/host/criu.sh
+. deploy/host/kernel.sh
 umask 022
 
 readonly profile=${1:-release} dist=$PWD/target/dist
@@ -42,20 +43,22 @@ stage_dray() {
     gzip -9n "$to"/share/man/man8/*
 }
 
-# Takes CRIU from the first Debian release that has a tested version, with the libraries that it loads.
+# Takes the tested build of CRIU, or else another that works, with the libraries that it loads.
 stage_criu() {
-    local to=$stage/dray-criu suite from file deb
-    for suite in "${criu_suites[@]}" ''; do
-        [[ -n $suite ]] || { echo "no Debian release has a tested CRIU that works here" >&2 && return 1; }
-        from=$work/$suite
-        mkdir -p "$from/root"
-        unpack_criu "$suite" "$from/root" && write_launcher "$from" && probe_criu "$from/criu" >/dev/null && break
+    local to=$stage/dray-criu origin from file deb
+    for origin in tested "${criu_suites[@]}" ''; do
+        [[ -n $origin ]] || { echo "no Debian release has a CRIU that works here" >&2 && return 1; }
+        prepare_criu "$origin" && break
     done
+    from=$work/$origin
+    report_criu "$from/criu"
+
+    put "$to/lib/dray/criu/packages.txt" <"$from/packages.txt"
     for file in "$from/criu" "$from/root/usr/sbin/criu" $(sed 's/ --library-path/ --list&/' "$from/criu" >"$from/list" &&
         sh "$from/list" | grep -o "$from/[^ ]*"); do
         install -D "$file" "$to/lib/dray/criu/${file#"$from"/}"
     done
-    for deb in "$work/apt-$suite"/archives/*.deb; do
+    for deb in "$work/apt-$origin"/archives/*.deb; do
         dpkg-deb --show --showformat '${Package} ${Version}, from the source package ${source:Package} of Debian\n' "$deb"
         dpkg-deb --fsys-tarfile "$deb" | { tar -xO --wildcards './usr/share/doc/*/copyright' 2>/dev/null || true; }
     done | gzip -9n | put "$to/share/doc/dray-criu/third-party.gz"

@@ -23,9 +23,9 @@ usage: ${0##*/} [--check]
 Prepares this machine (Debian 12, as root) for Dray:
   * installs missing packages: ${running_packages[*]} ${building_packages[*]}
   * installs at /opt/dray/criu/criu a CRIU that can dump and restore an open TCP connection on this kernel:
-    either the system's, or one unpacked with its libraries from a newer Debian release
+    the tested build in host/criu-packages.txt, or else, with a warning, the system's or a newer Debian release's
     (the host's package sources are not changed).
-    The version must be listed in host/criu-versions.txt, or allowed with DRAY_ALLOW_CRIU=VERSION
+    DRAY_CRIU_ARCHIVES="URL..." replaces the Debian archives that are asked for the tested build
   * raises fs.pipe-max-size to $pipe_max_size
   * reports missing kernel features and their effects
 

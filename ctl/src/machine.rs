@@ -33,7 +33,7 @@ const DOCTOR_FILES: [(&str, &str); 6] = host_scripts!(
     "doctor.sh",
     "kernel.sh",
     "criu.sh",
-    "criu-versions.txt",
+    "criu-packages.txt",
     "probe-criu.sh",
     "probe-kernel.pl"
 );

@@ -1,17 +1,22 @@
 # shellcheck shell=bash
-# Finds a tested version of CRIU that works on this kernel, or unpacks one from a newer Debian release. Sourced by setup-host.sh
-# and doctor.sh.
+# Installs the tested build of CRIU, or else another that passes a self-test on this kernel. Sourced by setup-host.sh,
+# doctor.sh and dist.sh.
 #
 # The result is $criu_prefix/criu: a symlink to the system's CRIU, or a launcher that runs the unpacked CRIU with
-# its own dynamic linker, because it needs a newer libc than Debian 12 has.
+# its own dynamic linker, because it needs a newer libc than Debian 12 has. Beside the launcher, packages.txt lists the
+# packages that were unpacked.
 
 readonly criu_prefix=${DRAY_CRIU_PREFIX:-/opt/dray/criu}
-readonly criu_suites=(trixie sid)
+readonly criu_suites=(sid trixie)
+readonly criu_packages=${BASH_SOURCE[0]%/*}/criu-packages.txt
+# Mirrors drop a package once it is superseded. This is Debian's archive on the day of criu-packages.txt.
+readonly criu_snapshot=https://snapshot.debian.org/archive/debian/20261030T120000Z
 
 # Tests the CRIU at $1. If it does not work on this host, prints the reason on one line and fails.
 probe_criu() {
-    local reason
-    check_criu_version "$(criu_version "$1")" || return
+    local reason version
+    version=$(criu_version "$1")
+    [[ ${version%%.*} -ge 4 ]] || { echo "Dray needs CRIU 4.0 or newer"; return 1; }
     if ! reason=$("${BASH_SOURCE[0]%/*}/probe-criu.sh" "$1" 2>&1); then
         tr '\n' ' ' <<<"$reason" | cut -c -240
         return 1
@@ -20,27 +25,62 @@ probe_criu() {
 
 criu_version() { "$1" --version 2>/dev/null | awk '/^Version/ { print $2 }'; }
 
-# Fails and prints the reason unless CRIU version $1 is tested or listed in DRAY_ALLOW_CRIU.
-check_criu_version() {
-    local tested name
-    tested=$(grep -v '^#' "${BASH_SOURCE[0]%/*}/criu-versions.txt" | xargs)
-    for name in $tested ${DRAY_ALLOW_CRIU-}; do
-        [[ ${name%.0} != "${1%.0}" ]] || return 0
-    done
-    echo "CRIU ${1:-of unknown version} is not a tested version (tested: $tested)"
-    return 1
+checksums_in() { awk '!/^#/ { print $1 }' "$1" 2>/dev/null | sort; }
+
+# Succeeds if the CRIU at $1 was unpacked from exactly the tested packages.
+is_tested_criu() { [[ $(checksums_in "${1%/*}/packages.txt") == "$(checksums_in "$criu_packages")" ]]; }
+
+# Reports that the CRIU at $1 works.
+report_criu() {
+    say criu "$(criu_version "$1") at $1 dumps and restores an open TCP connection"
+    is_tested_criu "$1" ||
+        note "warning: this is not the tested build of CRIU. If its images have unknown fields, nothing can migrate (docs/install.md)"
 }
 
 # Prints the path of the system's CRIU, if one is installed outside $criu_prefix.
 system_criu() { PATH=/usr/local/sbin:/usr/sbin:/sbin:/usr/local/bin:/usr/bin:/bin type -P criu; }
 
-# Unpacks CRIU and its libraries from suite $1 into $2.
+# Downloads the tested packages into $1, each from the first archive that has it with the right checksum.
+fetch_tested_criu() {
+    local dir=$1 archives archive checksum path
+    archives=${DRAY_CRIU_ARCHIVES:-$(debian_mirror) $criu_snapshot}
+    mkdir -p "$dir"
+
+    while read -r checksum path; do
+        for archive in $archives; do
+            /usr/lib/apt/apt-helper -o APT::Sandbox::User=root download-file \
+                "${archive%/}/${path//+/%2b}" "$dir/${path##*/}" "SHA256:$checksum" </dev/null &>/dev/null && continue 2
+        done
+        echo "failed to download ${path##*/} with the right checksum"
+        return 1
+    done < <(grep -v '^#' "$criu_packages")
+}
+
+# Unpacks CRIU and its libraries into $work/$1. $1 is `tested` or a Debian suite.
 unpack_criu() {
-    local suite=$1 root=$2 deb
-    fetch_packages "$work/apt-$suite" "$suite" criu || return
-    for deb in "$work/apt-$suite/archives"/*.deb; do
-        dpkg-deb --fsys-tarfile "$deb" | tar -x -C "$root" --exclude='./usr/share/*' --exclude='*/gconv/*'
-    done
+    local origin=$1 dir=$work/$1 deb
+    if [[ $origin == tested ]]; then
+        fetch_tested_criu "$work/apt-$origin/archives" || return
+    else
+        fetch_packages "$work/apt-$origin" "$origin" criu || return
+    fi
+
+    mkdir -p "$dir/root"
+    echo "# SHA-256, Debian package, version, source package, source version" >"$dir/packages.txt"
+    for deb in "$work/apt-$origin/archives"/*.deb; do
+        dpkg-deb --fsys-tarfile "$deb" | tar -x -C "$dir/root" --exclude='./usr/share/*' --exclude='*/gconv/*' || return
+        printf '%.64s ' "$(sha256sum <"$deb")"
+        dpkg-deb --show --showformat '${Package} ${Version} ${source:Package} ${source:Version}\n' "$deb"
+    done >>"$dir/packages.txt"
+    write_launcher "$dir"
+}
+
+# Like unpack_criu, but also tests the result, and reports a failure.
+prepare_criu() {
+    local origin=$1 reason
+    reason=$(unpack_criu "$origin" 2>&1 && probe_criu "$work/$origin/criu") && return
+    say criu "cannot use the $origin build: $reason"
+    return 1
 }
 
 # The launcher is relocatable, execs CRIU (no intermediate process), and keeps inherited file descriptors, which
@@ -74,39 +114,35 @@ try_system_criu() {
     if reason=$(probe_criu "$criu"); then
         mkdir "$work/system" && ln -s "$criu" "$work/system/criu"
         install_criu "$work/system"
-        say criu "system version $(criu_version "$criu") works: linked from $criu_prefix/criu"
     else
         say criu "system version $(criu_version "$criu") does not work here: $reason"
         return 1
     fi
 }
 
-try_suite_criu() {
-    local suite=$1 dir=$work/$1 reason
-    mkdir -p "$dir/root"
-    if reason=$(unpack_criu "$suite" "$dir/root" 2>&1 && write_launcher "$dir" && probe_criu "$dir/criu"); then
-        install_criu "$dir"
-        say criu "version $(criu_version "$criu_prefix/criu") from Debian $suite works: unpacked into $criu_prefix"
-    else
-        say criu "the version from Debian $suite does not work here: $reason"
-        return 1
-    fi
+try_installed_criu() {
+    local reason
+    [[ -x $criu_prefix/criu ]] || return
+    reason=$(probe_criu "$criu_prefix/criu") && return
+    say criu "$criu_prefix/criu no longer works: $reason"
+    return 1
 }
 
-# Ensures that $criu_prefix/criu works. Tries the existing installation, the system's CRIU, then each Debian suite.
+# Installs the first of the builds $@ that works.
+try_debian_criu() {
+    local origin
+    for origin; do prepare_criu "$origin" && install_criu "$work/$origin" && return; done
+    return 1
+}
+
+# Ensures that $criu_prefix/criu works. Tries the tested build, the existing installation, the system's CRIU, then each suite.
 ensure_criu() {
-    local suite reason
-    if [[ -x $criu_prefix/criu ]]; then
-        if reason=$(probe_criu "$criu_prefix/criu"); then
-            say criu "$(criu_version "$criu_prefix/criu") at $criu_prefix/criu dumps and restores an open TCP connection"
-            return
-        fi
-        say criu "$criu_prefix/criu no longer works: $reason"
+    if { is_tested_criu "$criu_prefix/criu" && try_installed_criu; } || try_debian_criu tested ||
+        try_installed_criu || try_system_criu || try_debian_criu "${criu_suites[@]}"; then
+        report_criu "$criu_prefix/criu"
+    else
+        problem "found no CRIU that works here: containers run, but cannot be migrated or checkpointed"
     fi
-    try_system_criu && return
-    for suite in "${criu_suites[@]}"; do try_suite_criu "$suite" && return; done
-    problem "no tested CRIU works on this kernel: containers run, but cannot be migrated or checkpointed"
-    note "to use an untested version, set DRAY_ALLOW_CRIU=VERSION here, and allow_untested_criu in node-agent.toml"
 }
 
 # Reports whether a working CRIU is installed. Changes nothing.
@@ -115,7 +151,7 @@ check_criu() {
     for criu in {/usr,/usr/local}/lib/dray/criu/criu "$criu_prefix/criu" "$(system_criu || true)"; do
         [[ -x $criu ]] || continue
         if reason=$(probe_criu "$criu"); then
-            say criu "$(criu_version "$criu") at $criu dumps and restores an open TCP connection"
+            report_criu "$criu"
             return
         fi
         say criu "$criu does not work here: $reason"

@@ -2,7 +2,9 @@
 # Tests whether a CRIU binary works on this kernel: dumps a process with an open TCP connection, restores it, and sends
 # another line over the connection. On success, prints nothing and exits with 0. On failure, prints the reason to stderr.
 #
-# usage: probe-criu.sh CRIU
+# usage: probe-criu.sh CRIU [IMAGES]
+#
+# IMAGES is a new directory outside /run, in which the images are kept.
 #
 # The test runs in temporary network, PID, mount and IPC namespaces.
 set -euo pipefail
@@ -51,7 +53,7 @@ await_end() {
 
 # Runs as PID 1 of the namespaces.
 probe() {
-    local criu=$1 images=/run/images server
+    local criu=$1 images=${2:-/run/images} server
     close_inherited
     # CRIU caches its kernel feature checks in /run. A private tmpfs keeps that cache off the host.
     mount -t tmpfs tmpfs /run
@@ -59,23 +61,25 @@ probe() {
     busybox ip link set lo up
     setsid busybox nc -l -p "$port" -e busybox cat </dev/null >/dev/null 2>&1 &
     server=$!
+    # The shell would report that the dump has killed its job.
+    disown
     connect
     echoed before || fail "the probe's server does not respond"
 
-    local common=(--images-dir "$images" --tcp-established --network-lock skip)
+    local common=(--images-dir "$images" --work-dir /run --tcp-established --network-lock skip)
     "$criu" dump --tree "$server" "${common[@]}" --log-file dump.log >&2 ||
-        fail "dump of an open TCP connection failed" "$images/dump.log"
+        fail "dump of an open TCP connection failed" /run/dump.log
     await_end "$server" || fail "the dumped process still exists"
     # Close fd 3, so that CRIU does not inherit the client end of the connection.
     "$criu" restore --restore-detached "${common[@]}" --log-file restore.log 3>&- >&2 ||
-        fail "restore of an open TCP connection failed" "$images/restore.log"
+        fail "restore of an open TCP connection failed" /run/restore.log
     echoed after || fail "the connection is dead after the restore"
 }
 
 if [[ ${1-} == --inside ]]; then
-    probe "$2"
-elif [[ $# -eq 1 && -x $1 ]]; then
-    exec timeout 30 unshare --net --ipc --mount --pid --fork --kill-child --mount-proc "$0" --inside "$1"
+    probe "${@:2}"
+elif [[ $# -le 2 && -x ${1-} ]]; then
+    exec timeout 30 unshare --net --ipc --mount --pid --fork --kill-child --mount-proc bash "$0" --inside "$@"
 else
-    fail "usage: ${0##*/} CRIU"
+    fail "usage: ${0##*/} CRIU [IMAGES]"
 fi

@@ -161,7 +161,7 @@ async fn serve(config: Config) -> Result<()> {
     let policy = PolicyEnforcer::new(&catalog);
     let lifecycle = Lifecycle::new(&contact, &images, &source, &policy);
     let target = MigrationTarget::new(&lifecycle, &checkpoints, &transfers);
-    tracing::info!(node = %machine.config.name, version = env!("CARGO_PKG_VERSION"), "starting node agent");
+    announce_start(&machine, &node);
     let probe_locks = ProbeLocks::default();
     let secret_updates = lifecycle.secrets.clone().run_updater();
     let limit_enforcer = lifecycle::enforce_node_limits(lifecycle.clone());
@@ -220,6 +220,14 @@ async fn serve(config: Config) -> Result<()> {
         terminated().boxed_local(),
     ]);
     loops.select_next_some().await
+}
+
+fn announce_start(machine: &Machine, node: &NodeHandle) {
+    tracing::info!(node = %machine.config.name, version = env!("CARGO_PKG_VERSION"), "starting node agent");
+
+    if let Some(warning) = machine.criu.as_ref().and_then(machine::untested_criu_warning) {
+        node.warn(None, "UntestedCriu", warning);
+    }
 }
 
 fn report_sources(

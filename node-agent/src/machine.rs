@@ -11,6 +11,7 @@ mod node_info;
 mod ports;
 
 pub(crate) use config::{Config, Encryption};
+pub(crate) use criu::untested_criu_warning;
 
 use crate::failpoint;
 use crate::files::PathContext as _;
@@ -86,7 +87,7 @@ impl Machine {
         // An incoming container's shim already has its own mount namespace when its volumes are mounted, so
         // the mounts must propagate.
         share_mounts(&dir("volumes"))?;
-        let (criu, version) = criu::find(&config.allow_untested_criu).unzip();
+        let (criu, version) = criu::find(&config.data_dir).unzip();
         let cgroups =
             CgroupRoot::discover(&config.cgroup).context("failed to discover the cgroup hierarchies")?;
         cgroups.ensure().context("failed to create the agent's cgroup")?;

@@ -100,9 +100,6 @@ pub(crate) struct Config {
     /// Whether the output of containers also goes to journald.
     #[serde(default)]
     pub(crate) journald: bool,
-    /// Untested CRIU versions that this node is allowed to use anyway.
-    #[serde(default)]
-    pub(crate) allow_untested_criu: Vec<String>,
 }
 
 /// How task traffic between nodes is encrypted.

@@ -1,52 +1,69 @@
-//! Chooses the CRIU binary that this node uses. Dray validates and patches CRIU's image files according to
-//! CRIU's source code, so an untested version is used only if the operator has allowed it by name.
+//! Chooses the CRIU binary that this node uses. Dray validates and patches CRIU's images according
+//! to the source code of one tested build, so any other build must pass a self-test first.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::criu::Criu;
+use container_checkpoint::validation::check_format;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
 
-const TESTED: &str = include_str!("../../../deploy/host/criu-versions.txt");
+const TESTED_PACKAGES: &str = include_str!("../../../deploy/host/criu-packages.txt");
+const SELF_TEST_SCRIPT: &str = include_str!("../../../deploy/host/probe-criu.sh");
 
-/// Finds a working CRIU whose version is tested or `allowed`, and returns it with its version. Without CRIU,
-/// containers still run.
-pub(super) fn find(allowed: &[String]) -> Option<(Criu, String)> {
+/// Finds a working CRIU, and returns it with its version. Without CRIU, containers still run.
+pub(super) fn find(data_dir: &Path) -> Option<(Criu, String)> {
     let log = |error: &_| tracing::error!("migrations and checkpoints are disabled on this node: {error:#}");
-    try_find(allowed).inspect_err(log).ok()
+    try_find(data_dir).inspect_err(log).ok()
 }
 
-fn try_find(allowed: &[String]) -> Result<(Criu, String)> {
+/// Returns the warning for a node that uses an untested build of CRIU.
+pub(crate) fn untested_criu_warning(criu: &Criu) -> Option<String> {
+    let program = criu.program().display();
+    (!is_tested(criu)).then(|| {
+        format!("{program} passed a self-test, but is not the build of CRIU that Dray is tested with")
+    })
+}
+
+fn try_find(data_dir: &Path) -> Result<(Criu, String)> {
     let mut criu = Criu::find()?;
     let version = criu.version()?.to_string();
-    check_version(&version, allowed)?;
+
+    if !is_tested(&criu) {
+        self_test(&criu, data_dir).with_context(|| {
+            format!("the untested CRIU {version} at {} failed the self-test", criu.program().display())
+        })?;
+    }
+
     if let Err(error) = criu.warm_cache() {
         tracing::warn!("failed to warm up CRIU, so it will start more slowly: {:#}", anyhow::anyhow!(error));
     }
     Ok((criu, version))
 }
 
-fn check_version(version: &str, allowed: &[String]) -> Result<()> {
-    let tested: Vec<&str> = TESTED.lines().filter(|line| !line.starts_with('#')).collect();
-    // CRIU calls its version 4.3.0 "4.3".
-    let is_same = |name: &str| name == version || version.strip_suffix(".0") == Some(name);
-    ensure!(
-        tested.iter().copied().chain(allowed.iter().map(String::as_str)).any(is_same),
-        "CRIU {version} is not a tested version (tested: {}). Install the package dray-criu, or accept the risk with \
-         `allow_untested_criu = [\"{version}\"]` in node-agent.toml",
-        tested.join(", ")
-    );
-    Ok(())
+/// Whether CRIU was unpacked from the tested package, by the checksums that `criu.sh` has recorded.
+/// Its libraries may differ, because they don't affect the images.
+fn is_tested(criu: &Criu) -> bool {
+    let recorded = fs::read_to_string(criu.program().with_file_name("packages.txt")).unwrap_or_default();
+    let tested = TESTED_PACKAGES.lines().find(|line| line.contains("/criu_"));
+    tested.and_then(|line| line.split_once(' ')).is_some_and(|(checksum, _)| recorded.contains(checksum))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Dumps and restores a process with a TCP connection, and checks that Dray knows all its images.
+fn self_test(criu: &Criu, data_dir: &Path) -> Result<()> {
+    let dir = tempfile::tempdir_in(data_dir)?;
+    let script = dir.path().join("probe-criu.sh");
+    let images = dir.path().join("images");
+    fs::write(&script, SELF_TEST_SCRIPT)?;
 
-    #[test]
-    fn rejects_untested_version_unless_allowed() {
-        check_version("4.2.1", &[]).unwrap();
-        let refused = check_version("9.1.0", &["9.0".into()]).unwrap_err().to_string();
-        assert!(refused.contains("CRIU 9.1.0 is not") && refused.contains("tested: 4.2.1"), "{refused}");
-        for name in ["9.1", "9.1.0"] {
-            check_version("9.1.0", &[name.into()]).unwrap();
-        }
-    }
+    let output = Command::new("bash").args([&script, criu.program(), &images]).output();
+    let output = output.context("failed to run bash")?;
+    ensure!(
+        output.status.success(),
+        "{} ({})",
+        String::from_utf8_lossy(&output.stderr).trim(),
+        output.status
+    );
+
+    Ok(check_format(&images)?)
 }

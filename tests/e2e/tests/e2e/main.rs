@@ -11,6 +11,7 @@ mod certificates;
 mod checkpoints;
 mod compose;
 mod console;
+mod criu_builds;
 mod disk_limits;
 mod docs;
 mod encryption;
