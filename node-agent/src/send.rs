@@ -54,7 +54,7 @@ use history::MigrationHistory;
 #[derive(Debug, Clone)]
 pub(crate) struct MigrationSource {
     pub(crate) machine: Machine,
-    node: NodeHandle,
+    pub(crate) node: NodeHandle,
     checkpoints: Checkpoints,
     transfers: Transfers,
     /// Containers that are frozen for a migration or a checkpoint.

@@ -154,6 +154,7 @@ pub(super) async fn preflight(
     migration: Option<&MigrationAssignment>,
 ) -> Result<DumpCandidate> {
     let (waits, history) = (waits_for_blockers(migration), migration.map(|_| source.history.clone()));
+    let assignment = source.node.assignment();
     let check = move |machine: &Machine, id: &InstanceId| {
         let mut candidate = DumpCandidate::inspect(machine, id)?;
         if params.verify == Verification::Contents {
@@ -162,6 +163,8 @@ pub(super) async fn preflight(
         if history.is_none() {
             // A checkpoint leaves these to CRIU.
             candidate.report.ghost_bytes += candidate.report.deleted_bytes + candidate.report.huge_bytes;
+        } else {
+            candidate = candidate.refusing_shared_locks(&assignment)?;
         }
         // Clear leftovers of an earlier dump before the free space is measured.
         candidate.clear_dumps()?;

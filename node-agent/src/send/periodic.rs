@@ -102,9 +102,10 @@ fn is_undisturbed(task: &TaskReport) -> bool {
 }
 
 fn lasting_blockers(source: &MigrationSource, machine: &Machine, id: &InstanceId) -> Result<Vec<Blocker>> {
-    let mut report = DumpCandidate::inspect_passively(machine, id)?.report;
-    report.blockers.retain(|blocker| blocker.timeout().is_none());
     let assignment = source.node.assignment();
+    let mut report =
+        DumpCandidate::inspect_passively(machine, id)?.refusing_shared_locks(&assignment)?.report;
+    report.blockers.retain(|blocker| blocker.timeout().is_none());
     let policy = assignment.workloads.get(&id.task.workload).map(|workload| &workload.spec.migration);
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let limit_ms = policy.map(|policy| {

@@ -9,12 +9,14 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::dirty::MountPoints;
 use container_checkpoint::files::TreeSender;
 use container_checkpoint::preflight::{
-    Blocker, PreflightError, PreflightReport, TargetRequirements, confirm_blockers, find_shared_open_file,
-    have_unix_connection, inspect, inspect_frozen, inspect_passively, quick_inspect, summarize,
+    Blocker, PreflightError, PreflightReport, TargetRequirements, confirm_blockers, confirm_shared_locks,
+    find_shared_locks, find_shared_open_file, have_unix_connection, inspect, inspect_frozen,
+    inspect_passively, quick_inspect, summarize,
 };
 use container_checkpoint::{DumpSpec, Freezer, SharedNamespaces};
 use container_runtime::{Adopted, Container, MountBacking, ShimState};
 use dray_linux::mount_view::MountView;
+use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{MigrationParams, TrackingEngine};
 use std::os::unix::fs::MetadataExt;
@@ -39,6 +41,8 @@ pub(crate) struct DumpCandidate {
     pub(super) member: InstanceContainer,
     /// The task's other containers. Empty unless this is the main container.
     pub(super) sidecars: Vec<DumpCandidate>,
+    /// The mount points in which a file lock is a blocker.
+    shared_mounts: Vec<PathBuf>,
 }
 
 impl DumpCandidate {
@@ -74,6 +78,29 @@ impl DumpCandidate {
         let open_twice = main.shared_file_blocker()?;
         main.report.blockers.extend(open_twice);
         Ok(main)
+    }
+
+    /// Makes file locks on the task's shared paths blockers, in the report and at the freeze. A
+    /// checkpoint doesn't need this, because its restore comes later.
+    pub(crate) fn refusing_shared_locks(mut self, assignment: &Assignment) -> Result<DumpCandidate> {
+        let id = self.member.instance.clone();
+        let task = assignment.tasks.get(&id.task).context("the task is not assigned to this node")?;
+
+        for (member, container) in InstanceContainer::containers(&id, task) {
+            let one = match self.sidecars.iter_mut().find(|one| one.member.number == member.number) {
+                Some(sidecar) => sidecar,
+                None if member.number == 0 => &mut self,
+                None => continue,
+            };
+
+            // The scheduler migrates only tasks whose host paths are all shared.
+            let paths = container.host_paths.iter();
+            one.shared_mounts = paths.map(|host| PathBuf::from(&host.mount_path)).collect();
+            let blockers = confirm_shared_locks(&one.spec, &one.shared_mounts)?;
+            self.report.blockers.extend(blockers);
+        }
+
+        Ok(self)
     }
 
     /// Iterates over this container and its sidecars.
@@ -140,7 +167,15 @@ impl DumpCandidate {
             checksums: false,
         };
         let report = check(init, &spec.freezer, &spec.mounts)?;
-        Ok(DumpCandidate { container, state: *state, spec, report, member: id.clone(), sidecars: Vec::new() })
+        Ok(DumpCandidate {
+            container,
+            state: *state,
+            spec,
+            report,
+            member: id.clone(),
+            sidecars: Vec::new(),
+            shared_mounts: Vec::new(),
+        })
     }
 
     /// Computes the requirements that a target node must meet to run the task.
@@ -204,6 +239,10 @@ impl DumpCandidate {
 
     /// Fails if the containers were frozen in a transient state that must not be dumped.
     pub(super) fn check_frozen(&self) -> Result<()> {
+        for one in self.all() {
+            ensure_no_blockers(&find_shared_locks(&one.spec, &one.shared_mounts)?)?;
+        }
+
         self.check_each(|spec| Ok(inspect_frozen(spec.init, &spec.freezer)?.into_iter().collect()))
     }
 

@@ -10,6 +10,7 @@ use crate::send::{DumpCandidate, EXEC_GRACE, MigrationSource};
 use anyhow::Result;
 use container_checkpoint::preflight::{Blocker, PreflightReport};
 use dray_model::NodeName;
+use dray_model::assignment::Assignment;
 use dray_model::ids::{Epoch, InstanceId, TaskId};
 use dray_model::migration::MigrationParams;
 use dray_model::spec::MigrationMode;
@@ -40,7 +41,8 @@ pub(super) async fn preflight(
     let machine = &source.machine;
     // Hold the probe lock, or the inspection would find an exec probe's process in the container.
     let turn = probe_locks.lock(&id).await;
-    let inspection = machine.blocking(move |machine| inspect(machine, &id, params)).await;
+    let assignment = source.node.assignment();
+    let inspection = machine.blocking(move |machine| inspect(machine, &assignment, &id, params)).await;
     drop(turn);
     let inspection = inspection.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
     let counts = &inspection.report.counts;
@@ -69,8 +71,13 @@ fn finding(blocker: &Blocker) -> PreflightFinding {
     PreflightFinding { message, ..offer::blocker(blocker) }
 }
 
-fn inspect(machine: &Machine, id: &InstanceId, params: MigrationParams) -> Result<Inspection> {
-    let candidate = DumpCandidate::inspect(machine, id)?;
+fn inspect(
+    machine: &Machine,
+    assignment: &Assignment,
+    id: &InstanceId,
+    params: MigrationParams,
+) -> Result<Inspection> {
+    let candidate = DumpCandidate::inspect(machine, id)?.refusing_shared_locks(assignment)?;
     let blockers = candidate.blockers(machine, params)?;
     let demand = candidate.requirements(machine, id, params)?;
     Ok(Inspection { report: candidate.report, blockers, demand })

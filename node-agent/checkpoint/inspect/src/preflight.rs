@@ -21,6 +21,7 @@ mod freeze_time;
 mod frozen;
 mod multi_container;
 mod report;
+mod shared_locks;
 mod target;
 pub mod zombies;
 
@@ -42,6 +43,7 @@ pub use report::{
     Blocker, Name, PreflightReport, ProcessCondition, TRANSIENT_BLOCKER_TIMEOUT, TargetResource,
     UnsupportedObject, summarize,
 };
+pub use shared_locks::{confirm_shared_locks, find_shared_locks};
 pub use target::{TargetCapacity, TargetRequirements, free_bytes};
 
 /// Number of consecutive scans of a container that must find a migration blocker before it is reported.

@@ -138,6 +138,11 @@ pub enum Blocker {
         /// Host PID of the lock holder.
         by: i32,
     },
+    /// A process holds a lock that other nodes see too.
+    #[error(
+        "{process} holds a lock on {path}, which is on a shared path, where a lock can't pass to another node: have the application release the lock, or keep the file in a volume"
+    )]
+    SharedLock { process: Name, path: PathBuf },
     /// A process is being traced by a debugger outside the container.
     #[error("{process} is being traced by host process {by}: detach the debugger")]
     Traced {
