@@ -10,7 +10,7 @@ pub(crate) use session::run_sessions;
 use crate::contact::LeaderContact;
 use crate::deregistration::Deregistration;
 use crate::handle::NodeHandle;
-use crate::machine::Machine;
+use crate::machine::{Machine, Shares};
 use crate::node::StateStore;
 use crate::transfer::LiveProgress;
 use agent_core::StatusReports;
@@ -39,6 +39,8 @@ pub(crate) struct ReportSources {
     pub(crate) replicated_volumes: watch::Receiver<BTreeMap<VolumeDir, ReplicationOutcome>>,
     /// Whether the node is under disk pressure. `None` until first measured.
     pub(crate) disk_pressure: watch::Receiver<Option<bool>>,
+    /// The shared paths. They are part of the node's registration, so a change ends the session.
+    pub(crate) shares: watch::Receiver<Shares>,
     /// Resource usage history of the tasks. For a task that has migrated to this node, the earlier history
     /// received from the leader is added.
     pub(crate) usage: watch::Sender<UsageHistories>,

@@ -162,10 +162,9 @@ async fn serve(config: Config) -> Result<()> {
     let lifecycle = Lifecycle::new(&contact, &images, &source, &policy);
     let target = MigrationTarget::new(&lifecycle, &checkpoints, &transfers);
     announce_start(&machine, &node);
-    let probe_locks = ProbeLocks::default();
     let secret_updates = lifecycle.secrets.clone().run_updater();
     let limit_enforcer = lifecycle::enforce_node_limits(lifecycle.clone());
-    let parts = ActionContext { lifecycle, source, target, probe_locks };
+    let parts = ActionContext { lifecycle, source, target, probe_locks: ProbeLocks::default() };
     let actor = NodeActor::restore(parts.clone(), channels, &contact).await?;
     checkpoint::scan_store(&checkpoints).await?;
     let volumes = VolumeService::new(&machine, &node);
@@ -211,6 +210,7 @@ async fn serve(config: Config) -> Result<()> {
         leader::run_sessions(session.clone(), report_sources).map(Ok).boxed_local(),
         leader::extend_leases(session).map(Ok).boxed_local(),
         images::run_reconciler(agent.images).map(Ok).boxed_local(),
+        machine::watch_shares(agent.machine.clone()).map(Ok).boxed_local(),
         probes.map(Ok).boxed_local(),
         limit_enforcer.map(Ok).boxed_local(),
         measuring.map(Ok).boxed_local(),
@@ -244,6 +244,7 @@ fn report_sources(
         discarded_volumes: agent.volumes.discarded.subscribe(),
         replicated_volumes: agent.volumes.replicated.subscribe(),
         disk_pressure: agent.volumes.disk_pressure.subscribe(),
+        shares: agent.machine.shares.subscribe(),
         usage,
     }
 }

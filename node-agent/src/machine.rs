@@ -9,9 +9,11 @@ mod ids;
 mod limits;
 mod node_info;
 mod ports;
+mod shares;
 
 pub(crate) use config::{Config, Encryption};
 pub(crate) use criu::untested_criu_warning;
+pub(crate) use shares::{Shares, mounted_share, watch_shares};
 
 use crate::failpoint;
 use crate::files::PathContext as _;
@@ -35,7 +37,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use tokio::runtime::Handle;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, watch};
 
 /// Shared handle to the node's configuration, container runtime, cgroups, image store, CRIU and network.
 /// Cheap to clone.
@@ -45,7 +47,9 @@ pub(crate) struct Machine(Arc<Facilities>);
 #[derive(Debug)]
 pub(crate) struct Facilities {
     pub(crate) config: Config,
+    /// Lacks the shared paths, which change: see [`Machine::current_info`].
     pub(crate) about: NodeInfo,
+    pub(crate) shares: watch::Sender<Shares>,
     pub(crate) limits: NodeLimits,
     pub(crate) credentials: Credentials,
     pub(crate) runtime: Runtime,
@@ -110,6 +114,7 @@ impl Machine {
         }
         Ok(Machine(Arc::new(Facilities {
             about,
+            shares: watch::Sender::new(Shares::read(&config)),
             credentials: Credentials::load(&config.tls)?,
             runtime: Runtime::new(dir("containers"), run_dir)?,
             cgroups,
@@ -121,6 +126,13 @@ impl Machine {
             network: OnceCell::default(),
             config,
         })))
+    }
+
+    /// Describes the node, with the shared paths that it offers now.
+    pub(crate) fn current_info(&self) -> NodeInfo {
+        let mut info = self.about.clone();
+        self.shares.borrow().add_to(&mut info.capabilities);
+        info
     }
 
     /// Sets up the node's network with the addressing assigned by the leader. Idempotent; fails if the

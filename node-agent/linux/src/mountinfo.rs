@@ -16,6 +16,8 @@ pub struct MountEntry<'a> {
     /// The options of this mount, starting with `ro` or `rw`.
     pub options: &'a str,
     pub fs_type: &'a str,
+    /// What was mounted, such as a device or `server:/export`.
+    pub source: &'a str,
     /// The options of the file system. For cgroup v1, they include the controllers.
     pub super_options: &'a str,
 }
@@ -54,7 +56,8 @@ impl MountEntry<'_> {
             point: unescape(left.next()?),
             options: left.next()?,
             fs_type: right.next()?,
-            super_options: right.nth(1).unwrap_or_default(),
+            source: right.next().unwrap_or_default(),
+            super_options: right.next().unwrap_or_default(),
         })
     }
 }

@@ -74,10 +74,11 @@ pub(crate) async fn run_sessions(agent: SessionContext, update: ReportSources) {
 async fn attach(
     agent: &SessionContext,
     search: &mut LeaderDiscovery,
-    update: ReportSources,
+    mut update: ReportSources,
     is_on_hold: bool,
 ) -> Result<Session> {
-    let hello = (agent.machine.config.name.clone(), agent.machine.about.clone());
+    update.shares.mark_unchanged();
+    let hello = (agent.machine.config.name.clone(), agent.machine.current_info());
     let volumes = agent.machine.blocking(stored_volumes).await;
     // The list only adds volumes to the Raft log, so omitting it is safe. A node with a bad disk can still
     // connect and be drained.
@@ -203,6 +204,7 @@ impl Session {
                 now = changed(&mut self.sources.checkpoints) => self.report_checkpoints(now?).await?,
                 now = changed(&mut self.sources.discarded_volumes) => self.report_volumes(now?).await?,
                 now = changed(&mut self.sources.replicated_volumes) => self.report_replicas(now?).await?,
+                _ = self.sources.shares.changed() => bail!("a shared path was mounted or unmounted"),
                 _ = applied.changed() => self.report_catalog(false).await?,
                 _ = confirmation_requests.changed() => self.report_catalog(true).await?,
                 _ = usage.changed() => has_sent_histories |= self.report_usage(has_sent_histories).await?,

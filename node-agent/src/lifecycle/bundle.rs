@@ -9,7 +9,7 @@ use super::sandbox::{confine, id_map, resolve_seed_paths};
 use crate::instance::{
     InstanceContainer, VolumeContents, cpu_shares, fill_volumes, first_generation, open_volumes, runtime_id,
 };
-use crate::machine::{Config, Machine};
+use crate::machine::{Config, Machine, mounted_share};
 use anyhow::{Context as _, Result, bail, ensure};
 use container_image::{ImageConfig, ImageFiles};
 use container_network::address::host_end_name;
@@ -138,6 +138,13 @@ fn host_directories(machine: &Machine, container: &Container) -> Result<Vec<Moun
             wanted.path
         );
         ensure!(path.is_dir(), "host path {} is not a directory on this node", wanted.path);
+        // The scheduler may not have heard of an unmount yet, and isn't asked about a restart.
+        let is_shared = shared_paths.iter().any(|shared| shared.path == wanted.path);
+        ensure!(
+            !is_shared || mounted_share(path).is_some(),
+            "shared path {} is not mounted on this node",
+            wanted.path
+        );
         if let Some(below) = mounted_below(&std::fs::read_to_string("/proc/self/mountinfo")?, path) {
             bail!(
                 "submount {below:?} of the host path would not be visible in the container: allow it as a separate host path, and unmount it here"

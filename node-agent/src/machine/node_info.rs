@@ -44,7 +44,8 @@ pub(crate) fn about(config: &Config, bounds: &NodeLimits, criu: &str, cgroup: &s
             cpus: u32::try_from(cpus).unwrap_or(u32::MAX),
             engines: engines(criu),
             cpu_features: cpu_features(),
-            host_paths: host_paths(config),
+            host_paths: config.host_paths.iter().map(|offer| (offer.path.clone(), false)).collect(),
+            shares: BTreeMap::new(),
             firewall: has_firewall(),
             public_key: String::new(),
             mtu: 0,
@@ -63,12 +64,6 @@ fn has_firewall() -> bool {
         );
     }
     checked.is_ok()
-}
-
-/// The host paths that containers may mount, each with whether it is shared between nodes.
-fn host_paths(config: &Config) -> BTreeMap<String, bool> {
-    let own = config.host_paths.iter().map(|offer| (offer.path.clone(), false));
-    own.chain(config.shared_paths.iter().map(|offer| (offer.path.clone(), true))).collect()
 }
 
 /// The dirty-page tracking engines that a migration to or from this node may negotiate. As a target, the node

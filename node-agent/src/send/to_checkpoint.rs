@@ -121,7 +121,7 @@ impl CheckpointJob<'_> {
             first_id: self.source.machine.root_id(self.assigned.subject.ip)?,
             base_digest,
             needs: serde_json::to_value(candidate.requirements(&self.source.machine, self.id, params)?)?,
-            capabilities: self.source.machine.about.capabilities.clone(),
+            capabilities: self.source.machine.current_info().capabilities,
             written_by: format!("dray {}", env!("CARGO_PKG_VERSION")),
         };
         let path = path.to_owned();

@@ -208,9 +208,23 @@ pub struct Capabilities {
     /// Whether a maintenance may run a user's shell command on the machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allows_commands: bool,
+    /// The share that was last mounted at each shared path, or an empty string. A path is in
+    /// `host_paths` only while it is mounted.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub shares: BTreeMap<String, String>,
 }
 
 impl Capabilities {
+    /// Returns the share that the node's running tasks have at a path, also after an unmount.
+    pub fn share_at(&self, path: &str) -> Option<&String> {
+        self.shares.get(path).filter(|share| !share.is_empty())
+    }
+
+    /// Returns the shared paths at which nothing is mounted.
+    pub fn unmounted_paths(&self) -> impl Iterator<Item = &String> {
+        self.shares.keys().filter(|path| !self.host_paths.contains_key(*path))
+    }
+
     /// Whether the node can serve the floating IPs of a network.
     pub fn is_on(&self, network: Ipv4Net) -> bool {
         self.firewall && self.addresses.iter().any(|address| network.contains(&address.addr()))

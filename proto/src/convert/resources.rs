@@ -65,6 +65,7 @@ impl From<Capabilities> for wire::NodeCapabilities {
             counted: c.counted,
             addresses: c.addresses.iter().map(ToString::to_string).collect(),
             allows_commands: c.allows_commands,
+            shares: c.shares,
         }
     }
 }
@@ -87,6 +88,7 @@ impl From<wire::NodeCapabilities> for Capabilities {
             counted: c.counted,
             addresses: c.addresses.iter().filter_map(|text| text.parse().ok()).take(ADDRESSES_MAX).collect(),
             allows_commands: c.allows_commands,
+            shares: c.shares,
             cpu_features: CpuFeatures {
                 flags: c.cpu_features.into_iter().collect(),
                 xsave_bytes: c.cpu_xsave_bytes,

@@ -276,6 +276,8 @@ fn unhealthy(state: &State, running: &Maintenance, node: &Node, seen: &Observati
         && state.ready_nodes().any(|other| !other.info.capabilities.criu.is_empty())
     {
         Some(format!("{name} has no working CRIU, so no task can migrate there; see `clusterctl doctor`"))
+    } else if let Some(path) = node.info.capabilities.unmounted_paths().next() {
+        Some(format!("waiting for shared path {path} to be mounted on {name}"))
     } else if let Some(id) = scheduler_on(state, node).filter(|id| !seen.healthy.contains(id)) {
         Some(format!("waiting for scheduler {id} to catch up"))
     } else {

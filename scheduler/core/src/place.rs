@@ -272,15 +272,23 @@ fn check_pinned_node(pinned: &PinnedNode, node: &Node) -> Result<(), PlacementBl
     }
 }
 
-/// Checks that a node offers the task's host paths. For a migration or restore, the paths must be marked as
-/// shared on both nodes.
+/// Checks that a node offers the task's host paths. For a migration or restore, both nodes must
+/// have the same share at each path.
 fn check_host_paths(needs: &TaskRequirements, node: &Capabilities) -> Result<(), PlacementBlocker> {
     for path in &needs.host_paths {
-        let is_shared = |offers: &Capabilities| offers.host_paths.get(path).copied();
-        let shared = is_shared(node).ok_or_else(|| PlacementBlocker::HostPath { path: path.clone() })?;
-        let left = needs.restore.as_ref().and_then(|restore| is_shared(&restore.source));
-        if needs.restore.is_some() && !(shared && left == Some(true)) {
+        if node.unmounted_paths().any(|unmounted| unmounted == path) {
+            return Err(PlacementBlocker::NotMounted { path: path.clone() });
+        }
+        if !node.host_paths.contains_key(path) {
+            return Err(PlacementBlocker::HostPath { path: path.clone() });
+        }
+
+        let Some(restore) = &needs.restore else { continue };
+        let Some((source, target)) = restore.source.share_at(path).zip(node.share_at(path)) else {
             return Err(PlacementBlocker::NotShared { path: path.clone() });
+        };
+        if source != target {
+            return Err(PlacementBlocker::OtherShare { path: path.clone(), expected: source.clone() });
         }
     }
     Ok(())

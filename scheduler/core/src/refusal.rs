@@ -387,6 +387,10 @@ pub enum PlacementBlocker {
         "the task mounts host path {path}, which is not shared by both nodes (see `shared_paths` in the agents' configuration)"
     )]
     NotShared { path: String },
+    #[error("shared path {path} is not mounted on the node")]
+    NotMounted { path: String },
+    #[error("node has another share at {path} than the task's, which is `{expected}`")]
+    OtherShare { path: String, expected: String },
     /// The task's volumes are on another node.
     #[error("volume {volume} is on {node}")]
     VolumeOnOtherNode { volume: Box<VolumeId>, node: NodeName },

@@ -228,6 +228,7 @@ items:
     counted: {}
     addresses: []
     allowsCommands: false
+    shares: {}
 - apiVersion: dray/v1
   kind: Migration
   metadata:

@@ -75,16 +75,13 @@ pub(crate) fn check_allowed(state: &State, task: &Task) -> Result<(), Refusal> {
         problem,
     })?;
     let mut paths = template.containers.iter().flat_map(|container| &container.host_paths);
-    paths.find(|host| node.info.capabilities.host_paths.get(&host.path) != Some(&true)).map_or(
-        Ok(()),
-        |local| {
-            let blocker = format!(
-                "it mounts the host path {}, which {} doesn't share with other nodes",
-                local.path, node.name
-            );
-            Err(Refusal::Blocked { task: id(), blocker })
-        },
-    )
+    paths.find(|host| node.info.capabilities.share_at(&host.path).is_none()).map_or(Ok(()), |local| {
+        let blocker = format!(
+            "it mounts the host path {}, which {} doesn't share with other nodes",
+            local.path, node.name
+        );
+        Err(Refusal::Blocked { task: id(), blocker })
+    })
 }
 
 /// Checks the result of the periodic preflight. Only drains and the balancer rely on it: it may be some seconds old,

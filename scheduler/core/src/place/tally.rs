@@ -54,7 +54,10 @@ fn summary_item(blocker: &PlacementBlocker) -> (u8, String) {
             (9, "without a dirty page tracking method in common with the source".into())
         }
         PlacementBlocker::Leftover { .. } => (10, "still cleaning up an earlier migration".into()),
-        PlacementBlocker::NotShared { path } => (11, format!("not sharing host path {path} with the source")),
+        PlacementBlocker::NotMounted { path } => (4, format!("with shared path {path} not mounted")),
+        PlacementBlocker::NotShared { path } | PlacementBlocker::OtherShare { path, .. } => {
+            (11, format!("not sharing host path {path} with the source"))
+        }
         PlacementBlocker::Cpu { .. } => (12, String::new()),
         PlacementBlocker::Memory { .. } => (13, String::new()),
         PlacementBlocker::Pids { .. } => (14, String::new()),

@@ -49,6 +49,7 @@ mod rollback;
 mod scheduler_data_loss;
 mod secrets;
 mod service_names;
+mod shared_paths;
 mod soak;
 mod task_commands;
 mod updates;

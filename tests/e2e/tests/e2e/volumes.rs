@@ -332,6 +332,7 @@ fn only_shared_host_paths_migrate() -> Result<()> {
         std::os::unix::fs::symlink("/", &link)?;
         let nodes = cluster.node_names();
         for node in &nodes[..2] {
+            crate::shared_paths::mount(cluster, node, &shared, &shared)?;
             let [shared, own, link] = [&shared, &own, &link].map(|path| format!("{}:rw", path.display()));
             cluster.configure(
                 node,

@@ -1,0 +1,121 @@
+//! A task never leaves its share, or a lock on it. A bind mount stands for the network file system.
+
+use crate::TWO_NODES;
+use anyhow::{Result, ensure};
+use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
+use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::manifest::shell;
+use dray_e2e::wait;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const DRY_RUN: [&str; 5] = ["migrate", "app-0", "--to", "node-2", "--dry-run"];
+
+#[test]
+fn node_offers_a_path_only_while_the_same_share_is_mounted() -> Result<()> {
+    with_cluster("shares", TWO_NODES, |cluster| {
+        cluster.import("busybox")?;
+        let manifest = shell("app", 1, "while true; do echo x >/shared/upload; sleep 0.1; done");
+        let (share, point) = start_on_first_node(cluster, &manifest)?;
+        wait_for_output(cluster, &DRY_RUN, "is not mounted on the node")?;
+
+        let other = cluster.dir().join("other");
+        fs::create_dir(&other)?;
+        mount(cluster, "node-2", &other, &point)?;
+        wait_for_output(cluster, &DRY_RUN, "has another share")?;
+
+        // The task keeps its mount, so it can still leave a node that has lost the share.
+        cluster.ctl(&["local", "exec", "node-1", "umount", &point.to_string_lossy()])?;
+        wait_for_output(cluster, &["get", "node", "node-1", "-o", "yaml"], "hostPaths: {}")?;
+        mount(cluster, "node-2", &share, &point)?;
+        wait_for_output(cluster, &DRY_RUN, "can be migrated")?;
+        cluster.migrate_and_wait("app-0", "node-2")?;
+
+        cluster.ctl(&["cluster", "reboot", "node-1", "--no-wait"])?;
+        wait_for_output(cluster, &["cluster", "maintenance"], "waiting for shared path")?;
+        mount(cluster, "node-1", &share, &point)?;
+        wait_for_output(cluster, &["cluster", "maintenance"], "Completed")?;
+
+        ensure!(share.join("upload").exists(), "the task hasn't written to the share");
+        ensure!(!point.join("upload").exists(), "the task has written to the local disk");
+        Ok(())
+    })
+}
+
+/// Holds a lock of its own, and one on the share while the file `wanted` exists there.
+const LOCKER: &str = "
+import fcntl, os, time
+own, shared = open('/own', 'w'), open('/shared/lock', 'w')
+fcntl.flock(own, fcntl.LOCK_EX)
+while True:
+    wanted = os.path.exists('/shared/wanted')
+    fcntl.lockf(shared, fcntl.LOCK_EX if wanted else fcntl.LOCK_UN)
+    print('held' if wanted else 'free', flush=True)
+    time.sleep(0.1)
+";
+
+#[test]
+fn lock_on_a_shared_path_is_a_named_blocker() -> Result<()> {
+    with_cluster("shared-lock", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        let manifest = shell("app", 1, LOCKER)
+            .replace("busybox:1", "python:3.11\n        user: '0'")
+            .replace("/bin/sh", "python3");
+        let (share, point) = start_on_first_node(cluster, &manifest)?;
+        mount(cluster, "node-2", &share, &point)?;
+        wait_for_output(cluster, &DRY_RUN, "can be migrated")?;
+
+        // The lock is taken after the preflight checks.
+        let blocker = "holds a lock on /shared/lock";
+        let pause = cluster.failpoint("node-1", FaultPoint::SourceConverged, FaultAction::Pause)?;
+        let migration = cluster.migrate("app-0", "node-2")?;
+        pause.wait_reached()?;
+        fs::write(share.join("wanted"), "")?;
+        wait_for_output(cluster, &["logs", "app-0"], "held")?;
+        drop(pause);
+        let ended = cluster.wait_for_migration(&migration)?;
+        ensure!(format!("{ended:?}").contains(blocker), "{ended:?}");
+
+        wait_for_output(cluster, &DRY_RUN, blocker)?;
+        wait_for_output(cluster, &["get", "task", "app-0", "-o", "json"], blocker)?;
+
+        fs::remove_file(share.join("wanted"))?;
+        wait_for_output(cluster, &DRY_RUN, "can be migrated")?;
+        cluster.migrate_and_wait("app-0", "node-2").map(drop)
+    })
+}
+
+pub(crate) fn mount(cluster: &Cluster, node: &str, share: &Path, point: &Path) -> Result<()> {
+    let script = format!("mount --bind {share:?} {point:?}");
+    cluster.ctl(&["local", "exec", node, "--", "sh", "-c", &script]).map(drop)
+}
+
+/// Configures a shared path on both nodes, mounts it only on node-1, and starts `app-0` with it.
+/// Returns the share and the mount point.
+fn start_on_first_node(cluster: &Cluster, manifest: &str) -> Result<(PathBuf, PathBuf)> {
+    let share = cluster.dir().join("share");
+    let point = cluster.dir().join("point");
+    fs::create_dir(&share)?;
+    fs::create_dir(&point)?;
+
+    mount(cluster, "node-1", &share, &point)?;
+    for node in cluster.node_names() {
+        cluster.configure(&node, &format!("shared_paths = [\"{}:rw\"]\n", point.display()))?;
+    }
+
+    let uses = format!("hostPaths: [{{ path: {point:?}, mountPath: /shared }}]\n        resources:");
+    cluster.apply(&manifest.replace("resources:", &uses))?;
+    ensure!(cluster.wait_running("app-0")?.node == "node-1", "the task runs without its share");
+    Ok((share, point))
+}
+
+fn wait_for_output(cluster: &Cluster, arguments: &[&str], expected: &str) -> Result<()> {
+    wait::until_ok(expected, WAIT_TIMEOUT, || {
+        let output = cluster.ctl_output(arguments, b"")?;
+        let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+        ensure!(text.contains(expected), "{text}");
+        Ok(())
+    })
+}
