@@ -1,9 +1,13 @@
-//! Reads and writes 64-bit words of another process. Unlike `/proc/PID/mem`, these calls wait for the pager.
+//! Reads and writes 64-bit words of another process.
 
+use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
+use std::os::unix::fs::FileExt;
 
 use nix::sys::uio::{RemoteIoVec, process_vm_readv, process_vm_writev};
 use nix::unistd::Pid;
+
+use checkpoint_process::ranges::PAGE;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ProcessMemory(Pid);
@@ -18,7 +22,13 @@ impl ProcessMemory {
         let mut words = vec![[0; 8]; usize::try_from(bytes / 8).unwrap_or(0)];
         let buffer = words.as_flattened_mut();
         let remote = remote(address, buffer.len());
-        let read = process_vm_readv(self.0, &mut [IoSliceMut::new(buffer)], &remote).unwrap_or(0);
+        // process_vm_readv(2) ends copy-on-write sharing, but only it waits for the target's pager.
+        let read = match File::open(format!("/proc/{}/mem", self.0))
+            .and_then(|file| file.read_at(buffer, address))
+        {
+            Ok(read) if read == buffer.len() || read >= PAGE => read,
+            Ok(_) | Err(_) => process_vm_readv(self.0, &mut [IoSliceMut::new(buffer)], &remote).unwrap_or(0),
+        };
         words.truncate(read / 8);
         words.into_iter().map(u64::from_ne_bytes).collect()
     }

@@ -1,11 +1,12 @@
 //! Copies pages out of a process.
+//!
+//! Pages are read through `/proc/PID/mem`. process_vm_readv(2) is slightly faster, but it pins
+//! them, which gives the process its own copy of each page that it has shared since a fork.
 
 use std::fs::File;
-use std::io::{self, IoSliceMut};
+use std::io;
 use std::os::unix::fs::FileExt;
 
-use nix::sys::uio::{RemoteIoVec, process_vm_readv};
-use nix::unistd::Pid;
 use thiserror::Error;
 
 use super::file_checksums::read_padded;
@@ -13,9 +14,6 @@ use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
 
 /// Maximum number of bytes per read of another process's memory. They fit in the CPU's cache.
 const BATCH_BYTES: u64 = 256 << 10;
-
-/// Maximum number of address ranges per process_vm_readv(2) call (`IOV_MAX`).
-const BATCH_RANGES_MAX: usize = 1024;
 
 /// An all-zero page, for comparison.
 const ZEROS: [u8; PAGE] = [0; PAGE];
@@ -93,21 +91,15 @@ pub fn read_pages<E>(
 ) -> Result<PageReadOutcome, PageReadError<E>> {
     let memory =
         File::open(format!("/proc/{pid}/mem")).map_err(|cause| PageReadError::Process { pid, cause })?;
-    let mut reader = Reader { pid, memory, buffer: buffer_for(pages) };
+    let mut buffer = buffer_for(pages);
+
     let mut read = PageReadOutcome::default();
-    let mut pieces = pages.iter().flat_map(pieces).peekable();
-    while pieces.peek().is_some() {
-        let mut left = BATCH_BYTES;
-        let mut batch = Vec::new();
-        while batch.len() < BATCH_RANGES_MAX
-            && let Some(piece) = pieces.next_if(|piece| piece.bytes() <= left)
-        {
-            left -= piece.bytes();
-            batch.push(piece);
-        }
-        let unread = reader.fill(&batch).map_err(|cause| PageReadError::Process { pid, cause })?;
-        read.deliver(&batch, &reader.buffer, (&unread, files), sink)?;
+    for piece in pages.iter().flat_map(pieces) {
+        let content = &mut buffer[..size(piece.bytes())];
+        let unread = copy(&memory, piece, content).map_err(|cause| PageReadError::Process { pid, cause })?;
+        read.deliver(piece, content, (&unread, files), sink)?;
     }
+
     Ok(read)
 }
 
@@ -120,14 +112,15 @@ pub(super) fn read_file_pages<E>(
     let (mut read, mut buffer, none) = (PageReadOutcome::default(), buffer_for(pages), Ranges::new());
     for piece in pages.iter().flat_map(pieces) {
         read_padded(file, &mut buffer[..size(piece.bytes())], piece.start).map_err(PageReadError::Memfd)?;
-        read.deliver(&[piece], &buffer, (&none, &none), sink)?;
+        read.deliver(piece, &buffer, (&none, &none), sink)?;
     }
     Ok(read)
 }
 
 /// Allocates no more than needed, because in the freeze each page of the buffer costs a page fault.
 fn buffer_for(pages: &Ranges) -> Vec<u8> {
-    vec![0; size(pages.bytes().min(BATCH_BYTES))]
+    let longest = pages.iter().map(|span| span.bytes()).max().unwrap_or(0);
+    vec![0; size(longest.min(BATCH_BYTES))]
 }
 
 /// Splits a range into pieces of at most [`BATCH_BYTES`].
@@ -147,23 +140,21 @@ enum PageKind {
 impl PageReadOutcome {
     fn deliver<E>(
         &mut self,
-        batch: &[Span],
+        span: Span,
         mut content: &[u8],
         known: (&Ranges, &Ranges),
         sink: &mut dyn FnMut(PageBatch<'_>) -> Result<(), E>,
     ) -> Result<(), PageReadError<E>> {
-        for span in batch {
-            for (kind, run) in runs(*span, content, known) {
-                let (bytes, rest) = content.split_at(size(run.bytes()));
-                content = rest;
-                match kind {
-                    PageKind::Content => {
-                        sink(PageBatch { address: run.start, bytes }).map_err(PageReadError::Sink)?;
-                        self.delivered.insert(run);
-                    }
-                    PageKind::Zero => self.zero.insert(run),
-                    PageKind::Unread => self.unread.insert(run),
+        for (kind, run) in runs(span, content, known) {
+            let (bytes, rest) = content.split_at(size(run.bytes()));
+            content = rest;
+            match kind {
+                PageKind::Content => {
+                    sink(PageBatch { address: run.start, bytes }).map_err(PageReadError::Sink)?;
+                    self.delivered.insert(run);
                 }
+                PageKind::Zero => self.zero.insert(run),
+                PageKind::Unread => self.unread.insert(run),
             }
         }
         Ok(())
@@ -188,41 +179,14 @@ fn runs(span: Span, content: &[u8], (unread, files): (&Ranges, &Ranges)) -> Vec<
     runs
 }
 
-struct Reader {
-    pid: i32,
-    memory: File,
-    buffer: Vec<u8>,
-}
-
-impl Reader {
-    /// Reads the address ranges in `batch` from the process's memory into the buffer, back to back. Returns
-    /// the unreadable pages.
-    fn fill(&mut self, batch: &[Span]) -> io::Result<Ranges> {
-        let total: usize = batch.iter().map(|span| size(span.bytes())).sum();
-        let remote: Vec<RemoteIoVec> = batch
-            .iter()
-            .map(|span| RemoteIoVec { base: size(span.start), len: size(span.bytes()) })
-            .collect();
-        let mut local = [IoSliceMut::new(&mut self.buffer[..total])];
-        let mut unread = Ranges::new();
-        if process_vm_readv(Pid::from_raw(self.pid), &mut local, &remote) != Ok(total) {
-            // A page is protected or unmapped. Reads from `/proc/PID/mem` ignore page protection.
-            let mut rest = self.buffer.as_mut_slice();
-            for span in batch {
-                let (into, behind) = rest.split_at_mut(size(span.bytes()));
-                rest = behind;
-                copy(&self.memory, *span, into, &mut unread)?;
-            }
-        }
-        Ok(unread)
-    }
-}
-
 /// Reads a range from `/proc/PID/mem`, falling back to single pages if part of it is unreadable.
-fn copy(memory: &File, span: Span, into: &mut [u8], unread: &mut Ranges) -> io::Result<()> {
+/// Returns the unreadable pages.
+fn copy(memory: &File, span: Span, into: &mut [u8]) -> io::Result<Ranges> {
+    let mut unread = Ranges::new();
     if memory.read_exact_at(into, span.start).is_ok() {
-        return Ok(());
+        return Ok(unread);
     }
+
     for (start, page) in (span.start..span.end).step_by(PAGE).zip(into.chunks_exact_mut(PAGE)) {
         match memory.read_exact_at(page, start) {
             Ok(()) => {}
@@ -230,7 +194,8 @@ fn copy(memory: &File, span: Span, into: &mut [u8], unread: &mut Ranges) -> io::
             Err(cause) => return Err(cause),
         }
     }
-    Ok(())
+
+    Ok(unread)
 }
 
 /// Converts an address or size to `usize`.
