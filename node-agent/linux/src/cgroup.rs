@@ -83,3 +83,10 @@ fn children(dir: &OwnedFd) -> io::Result<Vec<CString>> {
     }
     Ok(found)
 }
+
+/// Parses `memory.max` or `memory.limit_in_bytes`. Without a limit, cgroup v2 shows `max`, and v1
+/// a number just below 2^63.
+#[must_use]
+pub fn parse_memory_limit(text: &str) -> Option<u64> {
+    text.trim().parse().ok().filter(|bytes| *bytes < 1 << 62)
+}

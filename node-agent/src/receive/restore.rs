@@ -121,6 +121,12 @@ impl PreparedRestore {
         (self.priority, self.fast_cgroup_attach) = prepared.await.ok().unzip();
     }
 
+    /// Undoes [`PreparedRestore::prepare_for_freeze`], in case the source has postponed its freeze.
+    pub(crate) fn on_precopy_round(&mut self) {
+        self.priority = None;
+        self.fast_cgroup_attach = None;
+    }
+
     /// Starts buffering the packets that this node sends to the task, once the migration's source has frozen
     /// it. Starting earlier would hold back packets from the task while it still runs.
     pub(crate) async fn on_source_frozen(&mut self) -> Result<()> {

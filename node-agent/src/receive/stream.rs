@@ -74,6 +74,7 @@ pub(crate) async fn receive_all(
             Some(Message::Missing(missing)) => inbox.memory(StoreCommand::Missing(missing)).await?,
             Some(Message::Memfd(memfd)) => inbox.memory(StoreCommand::Memfd(memfd)).await?,
             Some(Message::Round(round)) => {
+                ready.on_precopy_round();
                 let position = inbox.drain().await?;
                 inbox.flush();
                 let stored = MigrateStored { round: round.number, position };

@@ -37,7 +37,7 @@ use dray_model::migration::{MigrationParams, MigrationStats};
 use dray_model::spec::{MigrationMode, OnTimeout, Verification};
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of times to retry freezing a container after a transient condition prevents its dump, such
@@ -193,6 +193,12 @@ pub(super) struct OutgoingTransfer<'a> {
     pub(super) stream: MigrationStream,
 }
 
+enum FreezeOutcome {
+    Dumped(Box<CompletedDump>),
+    /// The task forked at the last moment, and its copy wouldn't fit. It is running again.
+    Postponed(Box<RemainingState>),
+}
+
 impl OutgoingTransfer<'_> {
     /// Pre-copies the task, freezes it and sends its remaining state. The result has the pre-copy statistics,
     /// whichever phase fails.
@@ -210,43 +216,82 @@ impl OutgoingTransfer<'_> {
 
     async fn run_phases(&self, stats: &mut MigrationStats) -> Result<MigrationStats, TransferFailure> {
         let throttle = Throttle::new(&self.source.machine, self.id).map_err(failed_while_running)?;
-        let precopy = self.prepare_precopy(&throttle).map_err(failed_while_running)?;
+        let mut remaining = self.open_senders().map_err(failed_while_running)?;
         // Until the freeze, no new `exec` command may outlive the grace period either.
-        let (remaining, _blockers) = self.precopy(precopy, stats).await.map_err(failed_while_running)?;
-        let dumped = self.freeze(remaining, &throttle).await?;
+        let mut blockers = self.transient_blockers();
+        let began = Instant::now();
+        let mut spent = Duration::ZERO;
+
+        let dumped = loop {
+            let precopy = self.prepare_precopy(remaining, blockers, &throttle, spent);
+            (remaining, blockers) = self.precopy(precopy, stats).await.map_err(failed_while_running)?;
+
+            match self.freeze(remaining, &throttle).await? {
+                FreezeOutcome::Dumped(dumped) => break *dumped,
+                FreezeOutcome::Postponed(kept) => remaining = *kept,
+            }
+
+            self.stream.outbox.restore_limit();
+            lift_io_limits(&self.source.machine, self.id);
+            spent = began.elapsed();
+        };
+
         self.send_final_state(dumped).await.map_err(|cause| TransferFailure::new(cause, true))
     }
 
-    fn prepare_precopy(&self, throttle: &Throttle) -> Result<Precopy> {
+    fn open_senders(&self) -> Result<RemainingState> {
+        Ok(RemainingState {
+            memory: engine(self.request.params).map(|engine| self.memory_sender(engine)),
+            postcopy_threshold_bytes: None,
+            trees: FileSender::open(self.source, self.id, &self.candidate, &self.stream.outbox)?,
+        })
+    }
+
+    fn transient_blockers(&self) -> TransientBlockers {
+        let waits = waits_for_blockers(self.request.migration.as_ref());
+        let execs = waits.then(|| ExecEviction::new(&self.source.execs, self.id));
+        TransientBlockers::new(&self.candidate, &self.source.node, execs, self.waits_for_closed_sockets())
+    }
+
+    /// `spent` is the part of the timeout that passed before a freeze was postponed.
+    fn prepare_precopy(
+        &self,
+        remaining: RemainingState,
+        blockers: TransientBlockers,
+        throttle: &Throttle,
+        spent: Duration,
+    ) -> Precopy {
         let Self { source, id, request, candidate, stream, .. } = self;
         let costs = source.history.costs(&id.task, &candidate.report.counts, &request.to);
-        let policy =
-            precopy_policy(request.params).end_before(request.deadline_ms, unix_ms(), CHUNK_BYTES as u64);
+        let policy = precopy_policy(request.params, spent).end_before(
+            request.deadline_ms,
+            unix_ms(),
+            CHUNK_BYTES as u64,
+        );
         let reporter = request.migration.as_ref().map(|assigned| ProgressReporter {
             transfers: source.transfers.clone(),
             migration: assigned.migration,
             outbox: stream.outbox.clone(),
         });
-        let execs =
-            waits_for_blockers(request.migration.as_ref()).then(|| ExecEviction::new(&source.execs, id));
-        Ok(Precopy {
+
+        Precopy {
             source: MigrationSource::clone(source),
             id: InstanceId::clone(id),
             migration: request.migration.clone(),
             connections: self.connections(),
             stream: stream.clone(),
-            memory: engine(request.params).map(|engine| self.memory_sender(engine)),
-            trees: FileSender::open(source, id, candidate, &stream.outbox)?,
+            memory: remaining.memory,
+            trees: remaining.trees,
             throttle: throttle.clone(),
             converge: PrecopyController::new(policy, costs.bandwidth),
             reporter,
             cancel: self.cancel.clone(),
-            blockers: TransientBlockers::new(candidate, &source.node, execs, self.waits_for_closed_sockets()),
+            blockers,
             fixed_freeze_cost: costs.fixed,
             rounds: Vec::new(),
             reported_converged: false,
             throttle_percent: 0,
-        })
+        }
     }
 
     /// Tracks the dirty pages of every container of the task.
@@ -269,6 +314,9 @@ impl OutgoingTransfer<'_> {
         mut precopy: Precopy,
         stats: &mut MigrationStats,
     ) -> Result<(RemainingState, TransientBlockers)> {
+        precopy.rounds = std::mem::take(&mut stats.rounds);
+        precopy.throttle_percent = stats.throttle_percent;
+
         let (result, precopy) = blocking(move || Ok((precopy.run(), precopy))).await?;
         let Precopy {
             memory, trees, rounds, throttle_percent, converge, fixed_freeze_cost, blockers, ..
@@ -310,7 +358,7 @@ impl OutgoingTransfer<'_> {
         &self,
         mut remaining: RemainingState,
         throttle: &Throttle,
-    ) -> Result<CompletedDump, TransferFailure> {
+    ) -> Result<FreezeOutcome, TransferFailure> {
         let (source, ip) = (self.source, self.request.ip);
         let mut tries = 0;
         loop {
@@ -327,7 +375,7 @@ impl OutgoingTransfer<'_> {
                 RunningDump::start(source, &self.candidate, attempt, remaining, throttle, &self.stream);
             let dumping = dumping.map_err(failed_while_running)?;
             let DumpFailure { cause, frozen, retry } = match dumping.wait(source, self.id).await {
-                Ok(dumped) => return Ok(dumped),
+                Ok(dumped) => return Ok(FreezeOutcome::Dumped(Box::new(dumped))),
                 Err(not_dumped) => not_dumped,
             };
             let Some((packets, kept)) = retry else { return Err(TransferFailure::new(cause, frozen)) };
@@ -339,6 +387,12 @@ impl OutgoingTransfer<'_> {
             }
             tokio::time::sleep(FREEZE_RETRY_DELAY * 2_u32.pow(tries.min(3))).await;
             self.candidate.clear_dumps().map_err(failed_while_running)?;
+            if self.candidate.is_over_memory_limit() {
+                if !waits_for_blockers(self.request.migration.as_ref()) {
+                    return Err(failed_while_running(cause));
+                }
+                return Ok(FreezeOutcome::Postponed(Box::new(kept)));
+            }
             (remaining, tries) = (kept, tries + 1);
         }
     }
@@ -380,12 +434,12 @@ fn engine(params: MigrationParams) -> Option<TrackingEngine> {
     }
 }
 
-fn precopy_policy(params: MigrationParams) -> PrecopyPolicy {
+fn precopy_policy(params: MigrationParams, spent: Duration) -> PrecopyPolicy {
     PrecopyPolicy {
         precopy: params.mode.has_precopy(),
         single_round: params.mode == MigrationMode::PostCopy,
         budget: Duration::from_millis(params.downtime_budget_ms),
-        timeout: Duration::from_millis(params.timeout_ms),
+        timeout: Duration::from_millis(params.timeout_ms).saturating_sub(spent),
         force: match params.on_timeout {
             OnTimeout::Cancel => false,
             OnTimeout::Force | OnTimeout::PostCopy => true,

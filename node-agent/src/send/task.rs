@@ -9,9 +9,9 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::dirty::MountPoints;
 use container_checkpoint::files::TreeSender;
 use container_checkpoint::preflight::{
-    Blocker, PreflightError, PreflightReport, TargetRequirements, confirm_blockers, confirm_shared_locks,
-    find_shared_locks, find_shared_open_file, have_unix_connection, inspect, inspect_frozen,
-    inspect_passively, quick_inspect, summarize,
+    Blocker, PreflightError, PreflightReport, TargetRequirements, check_memory_limit, confirm_blockers,
+    confirm_shared_locks, find_shared_locks, find_shared_open_file, have_unix_connection, inspect,
+    inspect_frozen, inspect_passively, quick_inspect, summarize,
 };
 use container_checkpoint::{DumpSpec, Freezer, SharedNamespaces};
 use container_runtime::{Adopted, Container, MountBacking, ShimState};
@@ -219,8 +219,18 @@ impl DumpCandidate {
     }
 
     /// Fails if something that prevents migration appeared during pre-copy and is not just transient.
+    /// A fork is left to [`DumpCandidate::check_frozen`], after which a migration can go on.
     pub(super) fn check_again(&self) -> Result<()> {
-        self.check_each(|spec| Ok(confirm_blockers(spec.init, &spec.freezer, &spec.mounts)?.blockers))
+        self.check_each(|spec| {
+            let mut blockers = confirm_blockers(spec.init, &spec.freezer, &spec.mounts)?.blockers;
+            blockers.retain(|blocker| !blocker.is_passing_fork());
+            Ok(blockers)
+        })
+    }
+
+    /// Returns whether the copy of a container is known not to fit its memory limit right now.
+    pub(super) fn is_over_memory_limit(&self) -> bool {
+        self.all().any(|one| matches!(check_memory_limit(one.spec.init, &one.spec.freezer), Ok(Some(_))))
     }
 
     /// Returns the blockers that the running containers have now. Only a thorough check finds pending connections.

@@ -74,7 +74,8 @@ impl TransientBlockers {
     fn has_blockers(&mut self, waited: Duration, is_urgent: bool) -> Result<bool> {
         let Some(execs) = &self.execs else { return Ok(false) };
         if self.found.is_empty() || self.checked_at.is_none_or(|at| at.elapsed() >= RECHECK_INTERVAL) {
-            self.found = self.candidate.current_blockers(!self.found.is_empty())?;
+            let is_thorough = !self.found.iter().all(Blocker::is_passing_fork);
+            self.found = self.candidate.current_blockers(is_thorough)?;
             self.checked_at = Some(Instant::now());
         }
         let since =

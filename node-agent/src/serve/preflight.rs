@@ -68,6 +68,9 @@ fn finding(blocker: &Blocker) -> PreflightFinding {
         return offer::finding(Severity::Warning, "Entered", message);
     }
     let message = format!("{blocker}; a migration waits up to {} s for this to pass", timeout.as_secs());
+    if blocker.is_passing_fork() {
+        return offer::finding(Severity::Warning, "OverLimit", message);
+    }
     PreflightFinding { message, ..offer::blocker(blocker) }
 }
 

@@ -191,6 +191,11 @@ impl Outbox {
         self.pacer.lifted.store(true, Ordering::Relaxed);
     }
 
+    /// Applies the bandwidth limit again, because pre-copy goes on.
+    pub(crate) fn restore_limit(&self) {
+        self.pacer.lifted.store(false, Ordering::Relaxed);
+    }
+
     /// Tells the migration's target why the migration failed.
     pub(crate) async fn fail(&self, reason: String) {
         // The send fails only if the target has disconnected.

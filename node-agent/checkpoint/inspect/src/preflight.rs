@@ -19,6 +19,7 @@ mod evaluate;
 pub mod facts;
 mod freeze_time;
 mod frozen;
+mod memory_limit;
 mod multi_container;
 mod report;
 mod shared_locks;
@@ -38,6 +39,7 @@ use diag::AcceptQueue;
 use facts::{ContainerFacts, ProcessFacts, SocketAccess};
 pub use freeze_time::ObjectCounts;
 pub use frozen::{inspect_frozen, inspect_seized};
+pub use memory_limit::check_memory_limit;
 pub use multi_container::{find_shared_open_file, have_unix_connection};
 pub use report::{
     Blocker, Name, PreflightReport, ProcessCondition, TRANSIENT_BLOCKER_TIMEOUT, TargetResource,
@@ -83,7 +85,7 @@ pub fn inspect(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Prefl
             return Ok(report);
         }
         let mut facts = gather(init, freezer, SocketAccess::Duplicate)?;
-        add_slow_facts(&mut facts, freezer).map_err(|cause| PreflightError::Init { init, cause })?;
+        add_slow_facts(&mut facts).map_err(|cause| PreflightError::Init { init, cause })?;
         Ok(report(&facts, mounts))
     })
 }
@@ -220,13 +222,13 @@ fn gather(init: i32, freezer: &Freezer, sockets: SocketAccess) -> Result<Contain
         closed_peer_inodes: BTreeSet::new(),
         waiting: Vec::new(),
         locks: Vec::new(),
-        limit_bytes: None,
+        over_limit: check_memory_limit(init, freezer).map_err(failed)?,
     })
 }
 
 /// Collects the expensive information about a container that [`quick_inspect`] skips: file locks, memory
 /// usage, SQLite databases and pending connections.
-fn add_slow_facts(facts: &mut ContainerFacts, freezer: &Freezer) -> io::Result<()> {
+fn add_slow_facts(facts: &mut ContainerFacts) -> io::Result<()> {
     let init = facts.init.pid;
     facts.locks = facts::locks()?;
     facts.processes.iter_mut().for_each(|process| process.memory = facts::memory(process.pid));
@@ -238,7 +240,6 @@ fn add_slow_facts(facts: &mut ContainerFacts, freezer: &Freezer) -> io::Result<(
             break;
         }
     }
-    facts.limit_bytes = facts::limit(init, freezer.dir())?;
     facts.half_open = diag::half_open_ports(init)?;
     let handshakes = diag::pending_sockets(init)?;
     facts.closed_peer_inodes = handshakes.closed_peer_inodes;

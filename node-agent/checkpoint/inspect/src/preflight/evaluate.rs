@@ -41,7 +41,7 @@ pub(super) fn find_blockers(facts: &ContainerFacts, provided: &[PathBuf]) -> Vec
     blockers.extend(sockets(&facts.processes).filter_map(|(of, fd)| outside_peer(of, fd, facts, &open)));
     blockers.extend(sockets(&facts.processes).filter_map(|(of, fd)| not_accepted(of, fd, facts)));
     blockers.extend(locked(facts, &members));
-    blockers.extend(over_limit(facts));
+    blockers.extend(facts.over_limit.clone());
     blockers.extend(facts.cgroup_setting.clone().map(|file| Blocker::Cgroup { file }));
     blockers
 }
@@ -63,15 +63,6 @@ pub(super) fn count_objects(facts: &ContainerFacts) -> ObjectCounts {
         orphaned_sessions: sessions.difference(&pids).count() as u64,
         multicast_groups: facts.multicast_groups,
     }
-}
-
-/// Returns a migration blocker if the restored container would exceed its memory limit. Mapped files don't
-/// count, because the kernel reclaims their pages first.
-fn over_limit(facts: &ContainerFacts) -> Option<Blocker> {
-    let limit = facts.limit_bytes?;
-    let of = |process: &ProcessFacts| process.memory.own_bytes + process.memory.shared_bytes;
-    let needed = facts.processes.iter().map(of).sum::<u64>();
-    (needed > limit).then_some(Blocker::OverLimit { needed, limit })
 }
 
 /// File system types that CRIU remounts by itself.

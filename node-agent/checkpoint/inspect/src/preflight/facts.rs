@@ -13,13 +13,13 @@ use rustix::fs::{major, minor, statfs};
 
 use super::diag::{AcceptQueue, UnixSocket};
 use super::evaluate::QUEUED_SIGNALS_MAX;
-use super::report::Name;
+use super::report::{Blocker, Name};
 use super::target::kibibytes;
 pub(super) use budget::MemoryBudget;
 use checkpoint_fixups::locks;
 use descriptor::descriptors;
 pub(super) use descriptor::{Descriptor, SocketAccess, SocketFacts};
-pub(super) use memory::{MemoryUsage, limit};
+pub(super) use memory::{ChargedMemory, MemoryCgroup, MemoryUsage};
 
 mod budget;
 mod descriptor;
@@ -57,8 +57,8 @@ pub(super) struct ContainerFacts {
     pub(super) waiting: Vec<AcceptQueue>,
     /// The file locks of all processes on the node.
     pub(super) locks: Vec<locks::LockEntry>,
-    /// The container's memory limit.
-    pub(super) limit_bytes: Option<u64>,
+    /// Set if the container's copy wouldn't fit its memory limit.
+    pub(super) over_limit: Option<Blocker>,
 }
 
 /// Information collected about one process for the migration preflight checks.

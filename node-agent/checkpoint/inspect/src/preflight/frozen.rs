@@ -2,13 +2,13 @@
 //!
 //! The check adds to the freeze time, so it covers only short-lived blockers that CRIU wouldn't reject
 //! immediately: an `exec` process, a shared address space, a cgroup that the container has
-//! frozen, and a zombie beside a chrooted init.
+//! frozen, a zombie beside a chrooted init, and a fork whose copy wouldn't fit the memory limit.
 
 use procfs::FromRead as _;
 use procfs::process::Stat;
 
 use super::report::{Blocker, ProcessCondition};
-use super::{facts, zombies};
+use super::{check_memory_limit, facts, zombies};
 use checkpoint_fixups::cgroups;
 use checkpoint_memory::dirty::process::sharing_address_space;
 use checkpoint_process::freezer::{Freezer, FreezerError};
@@ -28,6 +28,9 @@ pub fn inspect_frozen(init: i32, freezer: &Freezer) -> Result<Option<Blocker>, F
         return Ok(Some(Blocker::Entered { process: facts::name(*pid) }));
     }
     if let Some(blocker) = inspect_seized(init, freezer)? {
+        return Ok(Some(blocker));
+    }
+    if let Some(blocker) = check_memory_limit(init, freezer).context("read the container's memory usage")? {
         return Ok(Some(blocker));
     }
     let condition = ProcessCondition::SharedMemory;

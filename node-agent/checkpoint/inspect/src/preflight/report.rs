@@ -205,6 +205,8 @@ pub enum Blocker {
         needed: u64,
         /// The container's memory limit, in bytes.
         limit: u64,
+        /// Whether the cause is a single young child process, such as that of Redis's `BGSAVE`.
+        may_pass: bool,
     },
     /// The target node has too little of a resource.
     #[error(
@@ -261,6 +263,8 @@ pub enum TargetResource {
 pub const TRANSIENT_BLOCKER_TIMEOUT: Duration = Duration::from_secs(15);
 /// `sshd` has no free descriptors until a client logs in, or its `LoginGraceTime` of two minutes is over.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(130);
+/// Up to which age a forked child is expected to exit, if the task's copy wouldn't fit with it.
+pub(super) const FORK_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum number of blockers that a message describes.
 const DESCRIBED_BLOCKERS_MAX: usize = 3;
 
@@ -290,6 +294,7 @@ impl Blocker {
             | Self::Descriptor { object: UnsupportedObject::UnreadNetlink, .. }
             | Self::NotAccepted { .. }
             | Self::Entered { .. } => Some(TRANSIENT_BLOCKER_TIMEOUT),
+            Self::OverLimit { may_pass: true, .. } => Some(FORK_TIMEOUT),
             _ => None,
         }
     }
@@ -300,6 +305,15 @@ impl Blocker {
         match self {
             Self::InContainer { blocker, .. } => blocker.is_exec(),
             other => matches!(other, Self::Entered { .. }),
+        }
+    }
+
+    /// Whether the blocker is the memory of a forked child that is expected to exit.
+    #[must_use]
+    pub fn is_passing_fork(&self) -> bool {
+        match self {
+            Self::InContainer { blocker, .. } => blocker.is_passing_fork(),
+            other => matches!(other, Self::OverLimit { may_pass: true, .. }),
         }
     }
 

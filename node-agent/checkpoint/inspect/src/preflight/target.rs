@@ -141,7 +141,7 @@ pub(super) fn kibibytes(text: &str, key: &str) -> u64 {
     number(text, key).saturating_mul(1024)
 }
 
-fn number(text: &str, key: &str) -> u64 {
+pub(super) fn number(text: &str, key: &str) -> u64 {
     let value = text.lines().find_map(|line| line.strip_prefix(key)?.split_whitespace().next());
     value.and_then(|value| value.parse().ok()).unwrap_or(0)
 }

@@ -46,7 +46,7 @@ fn container(descriptors: Vec<Descriptor>) -> ContainerFacts {
         unix: BTreeMap::new(),
         waiting: Vec::new(),
         locks: Vec::new(),
-        limit_bytes: None,
+        over_limit: None,
     }
 }
 
@@ -246,23 +246,6 @@ fn traced_exec_and_namespaced_processes_block() {
     check(&with(ProcessFacts { parent: 9, ..sample(101) }), &[]);
     let namespaces = BTreeMap::from([("net".into(), 3), ("user".into(), 2)]);
     check(&with(ProcessFacts { namespaces, ..sample(105) }), &["its own net namespace"]);
-}
-
-#[test]
-fn restored_memory_must_fit_limit() {
-    let with = |own_bytes, limit_bytes| {
-        let memory = MemoryUsage { own_bytes, file_bytes: 500, shared_bytes: 10, anon_shared_bytes: 10 };
-        let both = [101, 105].map(|pid| ProcessFacts { memory, ..sample(pid) });
-        ContainerFacts { processes: both.into(), limit_bytes, ..container(Vec::new()) }
-    };
-    check(&with(90, None), &[]);
-    check(&with(90, Some(200)), &[]);
-    check(
-        &with(91, Some(200)),
-        &[
-            "the restored container would use 202 bytes of memory, exceeding its limit of 200 bytes, because pages shared",
-        ],
-    );
 }
 
 #[test]

@@ -1,9 +1,10 @@
 //! Reads the private and shared memory usage of a process, and the container's memory limit.
 
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::{fs, io};
 
-use crate::preflight::target::kibibytes;
+use crate::preflight::target::{kibibytes, number};
 use checkpoint_process::bounded;
 
 /// The memory usage of one process.
@@ -64,21 +65,63 @@ fn anon_shared_pss(smaps: &str) -> u64 {
     total
 }
 
-/// Reads the container's memory limit in bytes. `dir` is the container's cgroup in the freezer hierarchy.
-pub(in crate::preflight) fn limit(init: i32, dir: &Path) -> io::Result<Option<u64>> {
-    let v2 = dir.join("memory.max");
-    let file = if v2.exists() { Some(v2) } else { v1_limit(init)? };
-    let Some(file) = file else { return Ok(None) };
-    // The value `max` means unlimited and parses to `None`.
-    Ok(fs::read_to_string(file)?.trim().parse().ok())
+/// A container's cgroup in the hierarchy that has the memory controller (cgroups(7)).
+pub(in crate::preflight) struct MemoryCgroup {
+    dir: PathBuf,
+    limit_file: &'static str,
+    /// The starts of the lines in `memory.stat` that count anonymous and shared memory.
+    stat_keys: [&'static str; 2],
 }
 
-/// Returns the path of a process's memory limit file, if the node uses the cgroup v1 memory controller
-/// (cgroups(7)).
-fn v1_limit(pid: i32) -> io::Result<Option<PathBuf>> {
-    let groups = fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
-    let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-    Ok(v1_dir(&groups, &mounts).map(|dir| dir.join("memory.limit_in_bytes")))
+impl MemoryCgroup {
+    /// Finds the cgroup. `dir` is the container's cgroup in the freezer hierarchy.
+    pub(in crate::preflight) fn of(init: i32, dir: &Path) -> io::Result<Option<Self>> {
+        if dir.join("memory.max").exists() {
+            return Ok(Some(Self {
+                dir: dir.to_owned(),
+                limit_file: "memory.max",
+                stat_keys: ["anon ", "shmem "],
+            }));
+        }
+
+        let groups = fs::read_to_string(format!("/proc/{init}/cgroup"))?;
+        let dir = v1_dir(&groups, first_mount_table()?);
+        Ok(dir.map(|dir| Self {
+            dir,
+            limit_file: "memory.limit_in_bytes",
+            stat_keys: ["total_rss ", "total_shmem "],
+        }))
+    }
+
+    pub(in crate::preflight) fn limit_bytes(&self) -> io::Result<Option<u64>> {
+        Ok(dray_linux::cgroup::parse_memory_limit(&fs::read_to_string(self.dir.join(self.limit_file))?))
+    }
+
+    pub(in crate::preflight) fn usage(&self) -> io::Result<ChargedMemory> {
+        let stat = fs::read_to_string(self.dir.join("memory.stat"))?;
+        let [anonymous_bytes, shared_bytes] = self.stat_keys.map(|key| number(&stat, key));
+        Ok(ChargedMemory { anonymous_bytes, shared_bytes })
+    }
+}
+
+/// The memory that a container is charged for, in which each page counts once.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::preflight) struct ChargedMemory {
+    pub(in crate::preflight) anonymous_bytes: u64,
+    /// Shared memory, memfds and tmpfs files.
+    pub(in crate::preflight) shared_bytes: u64,
+}
+
+/// Returns the mount table as it was at the first call. Cgroup hierarchies stay where they are, and
+/// the table of a full node takes too long to read in a freeze.
+fn first_mount_table() -> io::Result<&'static str> {
+    static TABLE: OnceLock<String> = OnceLock::new();
+    if let Some(table) = TABLE.get() {
+        return Ok(table);
+    }
+
+    let table = fs::read_to_string("/proc/self/mountinfo")?;
+    Ok(TABLE.get_or_init(|| table))
 }
 
 fn v1_dir(groups: &str, mounts: &str) -> Option<PathBuf> {
@@ -146,7 +189,7 @@ mod tests {
         let here = tempfile::tempdir().unwrap();
         let limit = |text: &str| {
             fs::write(here.path().join("memory.max"), text).unwrap();
-            limit(1, here.path()).unwrap()
+            MemoryCgroup::of(1, here.path()).unwrap().unwrap().limit_bytes().unwrap()
         };
         assert_eq!((limit("1048576\n"), limit("max\n")), (Some(1 << 20), None));
     }

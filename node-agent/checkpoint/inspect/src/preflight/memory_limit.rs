@@ -1,0 +1,144 @@
+//! Checks whether a container's copy would fit its memory limit.
+//!
+//! A restore gives each process its own copy of the pages that it has shared since a fork, and most
+//! pages are filled in after the commit. A copy that doesn't fit would be killed then. The check
+//! reads only counters, so it is cheap enough for every scan, including the one in the freeze.
+
+use std::io;
+use std::time::Duration;
+
+use procfs::process::Stat;
+use procfs::{Current as _, FromRead as _, Uptime};
+
+use super::facts::{ChargedMemory, MemoryCgroup};
+use super::report::{Blocker, FORK_TIMEOUT};
+use super::target::kibibytes;
+use crate::proc::{Fields, ProcDir};
+use checkpoint_memory::dirty::process::sharing_address_space;
+use checkpoint_process::freezer::Freezer;
+
+/// The kernel's memory for a process, besides its page tables and threads.
+const PROCESS_KERNEL_BYTES: u64 = 32 << 10;
+/// The kernel's memory for a thread, which is mostly its stack.
+const THREAD_KERNEL_BYTES: u64 = 24 << 10;
+
+/// The memory that a process will have for itself after a restore.
+#[derive(Debug, Clone, Copy)]
+struct RestoredProcess {
+    pid: i32,
+    parent: i32,
+    bytes: u64,
+    /// The part of `bytes` that is resident anonymous memory.
+    anonymous_bytes: u64,
+}
+
+/// Returns a blocker if the restored container would exceed its memory limit. Mapped files don't
+/// count, because the kernel reclaims their pages first.
+///
+/// # Errors
+/// Fails if the container's cgroup can't be read.
+pub fn check_memory_limit(init: i32, freezer: &Freezer) -> io::Result<Option<Blocker>> {
+    let pids = freezer.pids().map_err(io::Error::other)?;
+    if pids.len() < 2 {
+        return Ok(None);
+    }
+    let Some(cgroup) = MemoryCgroup::of(init, freezer.dir())? else { return Ok(None) };
+    let Some(limit) = cgroup.limit_bytes()? else { return Ok(None) };
+
+    // A child of vfork(2) reports its parent's memory.
+    let sharing = sharing_address_space(&pids);
+    let mut processes: Vec<_> = pids.into_iter().filter_map(RestoredProcess::read).collect();
+    processes.retain(|process| !(sharing.contains(&process.pid) && sharing.contains(&process.parent)));
+
+    let is_young = |pid| age(pid).is_none_or(|age| age < FORK_TIMEOUT);
+    Ok(evaluate(&processes, cgroup.usage()?, limit, is_young))
+}
+
+/// One young child that causes all of the excess is probably writing a snapshot, and will exit.
+/// Several children are probably a pool of workers, and will stay.
+fn evaluate(
+    processes: &[RestoredProcess],
+    charged: ChargedMemory,
+    limit: u64,
+    is_young: impl Fn(i32) -> bool,
+) -> Option<Blocker> {
+    let private_bytes: u64 = processes.iter().map(|process| process.bytes).sum();
+    let anonymous_bytes: u64 = processes.iter().map(|process| process.anonymous_bytes).sum();
+    let duplicated_bytes = anonymous_bytes.saturating_sub(charged.anonymous_bytes);
+
+    // Duplicates must not take the last free memory, or the task's next allocation would kill it.
+    let reserve_bytes = duplicated_bytes.min(limit / 10);
+    let needed = private_bytes + charged.shared_bytes + reserve_bytes;
+    if needed <= limit {
+        return None;
+    }
+
+    let large: Vec<_> = processes.iter().filter(|process| process.bytes >= needed - limit).collect();
+    let mut children = large.iter().filter(|child| large.iter().any(|parent| parent.pid == child.parent));
+    let may_pass = children.next().is_some_and(|child| is_young(child.pid)) && children.next().is_none();
+
+    Some(Blocker::OverLimit { needed, limit, may_pass })
+}
+
+impl RestoredProcess {
+    /// Returns `None` if the process has exited.
+    fn read(pid: i32) -> Option<Self> {
+        let status = ProcDir::of(pid).ok()?.read("status").ok()?;
+        let fields = Fields::of(&status);
+
+        let anonymous_bytes = kibibytes(&status, "RssAnon:");
+        let page_bytes = anonymous_bytes + kibibytes(&status, "VmSwap:") + kibibytes(&status, "VmPTE:");
+        let kernel_bytes =
+            PROCESS_KERNEL_BYTES + u64::from(fields.innermost("Threads")) * THREAD_KERNEL_BYTES;
+
+        Some(Self {
+            pid,
+            parent: fields.innermost("PPid").cast_signed(),
+            bytes: page_bytes + kernel_bytes,
+            anonymous_bytes,
+        })
+    }
+}
+
+fn age(pid: i32) -> Option<Duration> {
+    let stat = Stat::from_file(format!("/proc/{pid}/stat")).ok()?;
+    let started = Duration::from_secs(stat.starttime / procfs::ticks_per_second());
+    Some(Uptime::current().ok()?.uptime_duration().saturating_sub(started))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Evaluates a parent and its children, with 20 shared bytes and a limit of 200. Returns the
+    /// needed bytes of a blocker, and whether it may pass.
+    fn check(sizes: &[u64], is_young: bool) -> Option<(u64, bool)> {
+        let process = |(&bytes, pid)| RestoredProcess {
+            pid,
+            parent: i32::from(pid > 1),
+            bytes,
+            anonymous_bytes: bytes,
+        };
+        let processes: Vec<_> = sizes.iter().zip(1..).map(process).collect();
+        let charged = ChargedMemory { anonymous_bytes: sizes[0], shared_bytes: 20 };
+
+        match evaluate(&processes, charged, 200, |_| is_young)? {
+            Blocker::OverLimit { needed, may_pass, .. } => Some((needed, may_pass)),
+            other => panic!("{other}"),
+        }
+    }
+
+    #[test]
+    fn restored_memory_must_fit_limit() {
+        assert_eq!(check(&[80, 80], false), None);
+        assert_eq!(check(&[178, 1], false), None);
+        assert_eq!(check(&[81, 81], false), Some((202, false)));
+    }
+
+    #[test]
+    fn only_a_single_young_fork_is_waited_for() {
+        assert_eq!(check(&[120, 120, 1], true), Some((281, true)));
+        assert_eq!(check(&[70, 70, 70], true), Some((250, false)));
+        assert_eq!(check(&[120, 120, 120], true), Some((400, false)));
+    }
+}
