@@ -8,6 +8,7 @@
 //! Worker threads do the writing, each fed by a bounded queue. A worker that fails closes its queue, and the
 //! error surfaces on the next send to that queue.
 
+use super::requirements::check_grown_memory;
 use super::store::{PageWriter, StoreCommand};
 use super::unpack::{ArchiveDestination, IncomingTask, UnpackedArchive, unpack_round};
 use super::{MigrationTarget, contents};
@@ -19,7 +20,7 @@ use crate::transfer::{
 };
 use anyhow::{Context as _, Result, bail, ensure};
 use container_checkpoint::files::sync;
-use container_checkpoint::pages::SealedStore;
+use container_checkpoint::pages::{PageStore, SealedStore};
 use dray_model::ids::InstanceId;
 use dray_model::spec::Verification;
 use dray_proto::internal::{MigrateChunk, MigrateRequest};
@@ -177,7 +178,14 @@ impl Inbox {
         let mut files = std::mem::take(&mut self.files);
         let mut memory = BTreeMap::new();
         if let Some(storing) = self.page_writer {
-            for (container, store) in storing.finish().await? {
+            let stores = storing.finish().await?;
+            let stored_bytes: u64 = stores.values().map(PageStore::process_bytes).sum();
+            let memory_bytes = stored_bytes.saturating_sub(self.incoming.needs.huge_bytes);
+            if memory_bytes > self.incoming.needs.memory_bytes {
+                check_grown_memory(&self.target.machine, memory_bytes)?;
+            }
+
+            for (container, store) in stores {
                 let sealed =
                     store.seal().context("failed to finalize the received memory pages for the restore")?;
                 memory.insert(container, sealed);

@@ -2,7 +2,7 @@
 
 use crate::instance::{TaskDemand, dump_free_bytes};
 use crate::machine::Machine;
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::preflight::{Blocker, TargetCapacity, TargetRequirements, TargetResource};
 use dray_model::node::is_older;
 use std::fmt;
@@ -43,12 +43,35 @@ pub(crate) fn check_requirements(
         serde_json::from_slice(needs).context("failed to parse the task's requirements")?;
     let mut offer = TargetCapacity::measure(&needs, &machine.config.data_dir, dump_free_bytes(machine)?)?;
     offer.disk_bytes = offer.disk_bytes.saturating_sub(machine.limits.reserve.bytes);
+    offer.memory_bytes = offer.memory_bytes.min(free_task_memory(machine)?);
     let mut unmet = needs.unmet(&offer);
     unmet.extend(older_criu(&machine.about.capabilities.criu, needs.criu.clone()));
     let allowed_bytes = machine.limits.container_files_bytes;
     let files = (written_bytes > allowed_bytes)
         .then_some(UnmetRequirement::WritableLayerTooLarge { written_bytes, allowed_bytes });
     Ok((needs, unmet.into_iter().map(UnmetRequirement::Blocker).chain(files).collect()))
+}
+
+/// Fails if an incoming task has grown, for example by forking, and no longer fits on this node.
+pub(super) fn check_grown_memory(machine: &Machine, needed: u64) -> Result<()> {
+    let available = free_task_memory(machine)?;
+    ensure!(
+        needed <= available,
+        Blocker::InsufficientCapacity { of: TargetResource::Memory, needed, available }
+    );
+    Ok(())
+}
+
+/// Returns how much is left of the combined memory limit of this node's tasks.
+fn free_task_memory(machine: &Machine) -> Result<u64> {
+    let limit_bytes = machine.about.capacity.memory_bytes.min(machine.limits.memory_bytes);
+    let usage = machine.cgroups.cgroup().usage()?;
+
+    // The kernel can reclaim cached files and most of its own memory, but not shared memory.
+    let file_bytes = usage.memory_bytes - usage.unreclaimable_bytes;
+    let shared_bytes = usage.cache_bytes.saturating_sub(file_bytes);
+
+    Ok(limit_bytes.saturating_sub(usage.anonymous_bytes + shared_bytes))
 }
 
 /// Returns a migration blocker if this node's CRIU is older than the source node's. The scheduler applies the

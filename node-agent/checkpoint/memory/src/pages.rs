@@ -217,6 +217,12 @@ impl PageStore {
         self.slots.used() + self.memfds.values().map(IncomingMemfd::bytes).sum::<u64>()
     }
 
+    /// Returns the size of the pages that a restore copies into processes, which excludes memfds.
+    #[must_use]
+    pub fn process_bytes(&self) -> u64 {
+        self.slots.used()
+    }
+
     /// Returns the container PIDs of the processes in the page store.
     pub fn processes(&self) -> impl Iterator<Item = u32> + '_ {
         self.processes.keys().copied()
