@@ -84,7 +84,7 @@ pub fn inspect(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Prefl
         if let Some(report) = check_exited_main_thread(freezer)? {
             return Ok(report);
         }
-        let mut facts = gather(init, freezer, SocketAccess::Duplicate)?;
+        let mut facts = gather(init, freezer, SocketAccess::Duplicate(&sockets_to_duplicate(init)?))?;
         add_slow_facts(&mut facts).map_err(|cause| PreflightError::Init { init, cause })?;
         Ok(report(&facts, mounts))
     })
@@ -101,11 +101,15 @@ pub fn quick_inspect(
     freezer: &Freezer,
     mounts: &[PathBuf],
 ) -> Result<PreflightReport, PreflightError> {
-    scan_once(init, freezer, mounts, SocketAccess::Duplicate)
+    if let Some(report) = check_exited_main_thread(freezer)? {
+        return Ok(report);
+    }
+    let inodes = sockets_to_duplicate(init)?;
+    Ok(report(&gather(init, freezer, SocketAccess::Duplicate(&inodes))?, mounts))
 }
 
 /// Like [`quick_inspect`], but without duplicating the container's sockets, so it misses the blockers that only their
-/// options show. A socket that the application closes while a duplicate exists stays in its epoll sets.
+/// options show.
 ///
 /// # Errors
 /// Fails if the container has exited or can't be inspected.
@@ -114,17 +118,14 @@ pub fn inspect_passively(
     freezer: &Freezer,
     mounts: &[PathBuf],
 ) -> Result<PreflightReport, PreflightError> {
-    scan_once(init, freezer, mounts, SocketAccess::ByName)
+    if let Some(report) = check_exited_main_thread(freezer)? {
+        return Ok(report);
+    }
+    Ok(report(&gather(init, freezer, SocketAccess::ByName)?, mounts))
 }
 
-fn scan_once(
-    init: i32,
-    freezer: &Freezer,
-    mounts: &[PathBuf],
-    sockets: SocketAccess,
-) -> Result<PreflightReport, PreflightError> {
-    check_exited_main_thread(freezer)?
-        .map_or_else(|| Ok(report(&gather(init, freezer, sockets)?, mounts)), Ok)
+fn sockets_to_duplicate(init: i32) -> Result<BTreeSet<u64>, PreflightError> {
+    diag::listeners_and_ulp_sockets(init).map_err(|cause| PreflightError::Init { init, cause })
 }
 
 fn check_exited_main_thread(freezer: &Freezer) -> Result<Option<PreflightReport>, PreflightError> {
@@ -198,7 +199,7 @@ fn terminal_blockers(processes: &[ProcessFacts]) -> Vec<Blocker> {
     blockers.into_iter().map(|(process, cause)| Blocker::Terminal { process, cause }).collect()
 }
 
-fn gather(init: i32, freezer: &Freezer, sockets: SocketAccess) -> Result<ContainerFacts, PreflightError> {
+fn gather(init: i32, freezer: &Freezer, sockets: SocketAccess<'_>) -> Result<ContainerFacts, PreflightError> {
     let failed = |cause| PreflightError::Init { init, cause };
     let pids = freezer.pids()?;
     let mut budget = facts::MemoryBudget::default();

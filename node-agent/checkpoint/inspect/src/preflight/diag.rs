@@ -48,6 +48,8 @@ const INODE_OFFSET: usize = 68;
 /// `tcpi_notsent_bytes` field.
 const INET_INFO: u16 = 2;
 const NOT_SENT_OFFSET: usize = 144;
+/// The attribute of a socket that has an upper layer protocol, such as kTLS.
+const INET_ULP_INFO: u16 = 19;
 /// Maximum size of one netlink response from the kernel.
 const RESPONSE_BYTES_MAX: usize = 32 << 10;
 
@@ -161,6 +163,17 @@ pub(super) fn not_accepted(pid: i32) -> io::Result<BTreeSet<(u16, SocketAddr)>> 
         .into_iter()
         .filter(|message| read_u32(message, INODE_OFFSET) == 0);
     Ok(waiting.map(|message| (address(&message, LOCAL).port(), address(&message, REMOTE))).collect())
+}
+
+/// Returns the inodes of the TCP sockets that listen or have an upper layer protocol.
+pub(super) fn listeners_and_ulp_sockets(pid: i32) -> io::Result<BTreeSet<u64>> {
+    const TIME_WAIT: u32 = 1 << 6;
+    let has_ulp =
+        |message: &[u8]| attributes(&message[INET_MESSAGE_BYTES..]).any(|(kind, _)| kind == INET_ULP_INFO);
+
+    let sockets = tcp_sockets(pid, !TIME_WAIT)?;
+    let wanted = sockets.iter().filter(|message| message[1] == LISTEN || has_ulp(message));
+    Ok(wanted.map(|message| read_u32(message, INODE_OFFSET).into()).collect())
 }
 
 /// Returns the local ports that have a half-open TCP connection. Ignores handshakes with two or more

@@ -148,7 +148,7 @@ pub(super) struct Mount {
 /// which is slow to read (see [`memory()`]).
 pub(super) fn process(
     pid: i32,
-    sockets: SocketAccess,
+    sockets: SocketAccess<'_>,
     budget: &mut MemoryBudget,
 ) -> io::Result<ProcessFacts> {
     let base = PathBuf::from(format!("/proc/{pid}"));
@@ -325,7 +325,7 @@ mod tests {
     fn reads_own_process() {
         let _socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let found =
-            process(std::process::id().cast_signed(), SocketAccess::Duplicate, &mut MemoryBudget::default())
+            process(std::process::id().cast_signed(), SocketAccess::ByName, &mut MemoryBudget::default())
                 .unwrap();
         assert!(
             memory(found.pid).own_bytes > 0

@@ -66,11 +66,12 @@ pub(in crate::preflight) struct SocketFacts {
     pub(in crate::preflight) has_ulp: bool,
 }
 
-/// How a scan learns about a process's sockets.
+/// How a scan learns about a process's sockets. Connections aren't duplicated: if the application
+/// closed one meanwhile, epoll would report events for a socket that it has forgotten.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::preflight) enum SocketAccess {
-    /// Reads the options of a duplicate.
-    Duplicate,
+pub(in crate::preflight) enum SocketAccess<'a> {
+    /// Reads the options of a duplicate, for these inodes and for sockets of uncommon protocols.
+    Duplicate(&'a BTreeSet<u64>),
     /// Reads only the name of the protocol.
     ByName,
 }
@@ -79,7 +80,7 @@ pub(in crate::preflight) enum SocketAccess {
 pub(super) fn descriptors(
     pid: i32,
     base: &Path,
-    access: SocketAccess,
+    access: SocketAccess<'_>,
     budget: &mut MemoryBudget,
 ) -> io::Result<Vec<Descriptor>> {
     let owner = sockets::FdOwner::open(pid)?;
@@ -97,14 +98,16 @@ pub(super) fn descriptors(
         let info = info.and_then(Result::ok).unwrap_or_default();
         budget.spend(size_of::<Descriptor>() + link.as_os_str().len() + info.len())?;
         let is_socket = link.as_os_str().as_encoded_bytes().starts_with(b"socket:");
+        let named = is_socket.then(|| named_socket_facts(&entry.path())).flatten();
+        let needs_options = match access {
+            SocketAccess::Duplicate(inodes) => is_socket && (named.is_none() || inodes.contains(&meta.ino())),
+            SocketAccess::ByName => false,
+        };
         let duplicate =
-            if is_socket && access == SocketAccess::Duplicate { owner.duplicate(fd)? } else { None };
+            if needs_options { duplicate_socket(&owner, fd, &entry.path(), meta.ino())? } else { None };
         let duplicate = duplicate.as_ref();
         // The descriptor number may have been reused for a non-socket by now.
-        let socket = match access {
-            SocketAccess::Duplicate => duplicate.and_then(|socket| socket_facts(socket).ok()),
-            SocketAccess::ByName => is_socket.then(|| named_socket_facts(&entry.path())).flatten(),
-        };
+        let socket = duplicate.and_then(|socket| socket_facts(socket).ok()).or(named);
         found.push(Descriptor {
             fd,
             link: link.to_string_lossy().into_owned(),
@@ -131,6 +134,17 @@ pub(super) fn descriptors(
     Ok(found)
 }
 
+/// The protocol of a socket that was just closed is unknown, too. Its
+/// number may belong to a new connection by now.
+fn duplicate_socket(
+    owner: &sockets::FdOwner,
+    fd: i32,
+    path: &Path,
+    inode: u64,
+) -> io::Result<Option<OwnedFd>> {
+    if fs::metadata(path).is_ok_and(|now| now.ino() == inode) { owner.duplicate(fd) } else { Ok(None) }
+}
+
 fn socket_facts(socket: &OwnedFd) -> io::Result<SocketFacts> {
     Ok(SocketFacts {
         family: i32::from(socket_domain(socket)?.as_raw()),
@@ -140,13 +154,21 @@ fn socket_facts(socket: &OwnedFd) -> io::Result<SocketFacts> {
     })
 }
 
-/// Recognizes the families for which there are checks that need no socket options.
+/// Recognizes the common protocols. No check needs the type of these sockets.
 fn named_socket_facts(path: &Path) -> Option<SocketFacts> {
     let mut name = [0; 32];
     rustix::fs::getxattr(path, "system.sockprotoname", &mut name).ok()?;
-    let known = [("UNIX", libc::AF_UNIX), ("PACKET", libc::AF_PACKET)];
-    let (_, family) = known.into_iter().find(|(prefix, _)| name.starts_with(prefix.as_bytes()))?;
-    Some(SocketFacts { family, kind: 0, protocol: 0, has_ulp: false })
+
+    let (family, protocol) = match name.split(|byte| *byte == 0).next()? {
+        b"UNIX" | b"UNIX-STREAM" => (libc::AF_UNIX, 0),
+        b"PACKET" => (libc::AF_PACKET, 0),
+        b"TCP" => (libc::AF_INET, libc::IPPROTO_TCP),
+        b"TCPv6" => (libc::AF_INET6, libc::IPPROTO_TCP),
+        b"UDP" => (libc::AF_INET, libc::IPPROTO_UDP),
+        b"UDPv6" => (libc::AF_INET6, libc::IPPROTO_UDP),
+        _ => return None,
+    };
+    Some(SocketFacts { family, kind: 0, protocol, has_ulp: false })
 }
 
 fn is_readable(socket: &OwnedFd) -> bool {
