@@ -60,6 +60,8 @@ pub(crate) struct MigrationSource {
     /// Containers that are frozen for a migration or a checkpoint.
     frozen: InstanceMap<FrozenContainer>,
     pub(crate) history: MigrationHistory,
+    /// Tasks whose dry run or migration has failed since their last periodic preflight check.
+    pub(crate) rechecks: InstanceMap<()>,
     pub(crate) execs: execs::ExecDeadlines,
     /// Limits the combined bandwidth of all migrations from this node.
     pacer: Pacer,
@@ -80,6 +82,7 @@ impl MigrationSource {
             transfers: transfers.clone(),
             frozen: InstanceMap::default(),
             history: MigrationHistory::default(),
+            rechecks: InstanceMap::default(),
             execs: Default::default(),
         }
     }

@@ -101,6 +101,7 @@ pub(crate) async fn send(
             if !frozen {
                 unthrottle(source, id).await;
             }
+            source.rechecks.put(id, ());
             InstanceEvent::SendFailed { message: format!("{cause:#}"), frozen, stats }
         }
     }

@@ -1,6 +1,9 @@
 //! The periodic preflight check, which finds out whether each task can migrate before anybody needs it to.
 //!
 //! It reports only blockers that last: a drain may restart a task because of one.
+//!
+//! The check is cheaper than a dry run's, and finds less. Once a dry run or a migration has failed,
+//! the task gets the dry run's check instead, at once and until it has no blockers.
 
 use super::MigrationSource;
 use super::task::DumpCandidate;
@@ -32,24 +35,58 @@ struct Schedule {
     interval: Duration,
     /// Whether the last check found a blocker. It is reported if the next one does too.
     was_blocked: bool,
+    /// Whether the next check is that of a dry run.
+    is_thorough: bool,
+    /// For each timeout, since when every check has found a transient blocker that has it.
+    blocked_since: BTreeMap<Duration, Instant>,
 }
 
 impl Schedule {
     fn new(now: Instant) -> Schedule {
-        Schedule { due: now + TICK, interval: TICK, was_blocked: false }
+        Schedule {
+            due: now + TICK,
+            interval: TICK,
+            was_blocked: false,
+            is_thorough: false,
+            blocked_since: BTreeMap::new(),
+        }
+    }
+
+    /// Plans a thorough check whose result needs no confirmation.
+    fn expedite(&mut self, now: Instant) {
+        self.due = now;
+        self.interval = TICK;
+        self.was_blocked = true;
+        self.is_thorough = true;
     }
 
     /// Plans the next check, and returns what to report.
     fn record(&mut self, blockers: &[Blocker], now: Instant) -> Option<Migratability> {
-        let is_blocked = !blockers.is_empty();
+        self.is_thorough &= !blockers.is_empty();
+        let since = |timeout| (timeout, self.blocked_since.get(&timeout).copied().unwrap_or(now));
+        self.blocked_since = blockers.iter().filter_map(Blocker::timeout).map(since).collect();
+
+        // A transient blocker counts once a migration would have given up on it.
+        let mut lasting = blockers.to_vec();
+        lasting.retain(|blocker| {
+            blocker.timeout().is_none_or(|timeout| now - self.blocked_since[&timeout] >= timeout)
+        });
+        if lasting.is_empty() && !blockers.is_empty() {
+            self.interval = TICK;
+        }
+
+        self.record_reason((!lasting.is_empty()).then(|| summarize(&lasting)), now)
+    }
+
+    fn record_reason(&mut self, reason: Option<String>, now: Instant) -> Option<Migratability> {
+        let is_blocked = reason.is_some();
         let is_confirmed = std::mem::replace(&mut self.was_blocked, is_blocked);
         let (interval, result) = match (is_blocked, is_confirmed) {
             (false, _) => ((self.interval * 2).min(INTERVAL_MAX), Some(Migratability::Migratable)),
             (true, false) => (2 * TICK, None),
-            (true, true) => (
-                (self.interval * 2).min(BLOCKED_INTERVAL_MAX),
-                Some(Migratability::Blocked(summarize(blockers))),
-            ),
+            (true, true) => {
+                ((self.interval * 2).min(BLOCKED_INTERVAL_MAX), reason.map(Migratability::Blocked))
+            }
         };
         (self.due, self.interval) = (now + interval, interval);
         result
@@ -71,9 +108,14 @@ pub(crate) async fn run_preflights(source: MigrationSource, reports: watch::Rece
         let mut before = std::mem::take(&mut schedules);
         for task in reports.tasks.values().filter(|task| is_undisturbed(task)) {
             let run = (InstanceId { task: task.task.clone(), epoch: task.epoch }, task.restarts);
-            let schedule = before.remove(&run).unwrap_or_else(|| Schedule::new(now));
+            let mut schedule = before.remove(&run).unwrap_or_else(|| Schedule::new(now));
+            if source.rechecks.take(&run.0).is_some() {
+                schedule.expedite(now);
+            }
             schedules.insert(run, schedule);
         }
+        source.rechecks.lock().retain(|id, ()| reports.tasks.values().any(|task| task.task == id.task));
+
         let next =
             schedules.iter_mut().filter(|(_, schedule)| schedule.due <= now).min_by_key(|(_, one)| one.due);
         let Some(((id, _), schedule)) = next else {
@@ -81,18 +123,22 @@ pub(crate) async fn run_preflights(source: MigrationSource, reports: watch::Rece
             continue;
         };
         let checker = source.clone();
-        let found =
-            source.machine.blocking_for(id, move |machine, id| lasting_blockers(&checker, machine, id)).await;
+        let is_thorough = schedule.is_thorough;
+        let found = source
+            .machine
+            .blocking_for(id, move |machine, id| find_blockers(&checker, machine, id, is_thorough))
+            .await;
         let took = now.elapsed();
-        match found.map(|blockers| schedule.record(&blockers, Instant::now())) {
-            Ok(Some(result)) => source.node.send_event(id, InstanceEvent::Inspected(result)).await,
-            Ok(None) => {}
-            // Usually a process has just exited.
-            Err(error) => {
-                tracing::debug!(instance = %id, "periodic preflight check failed: {error:#}");
-                schedule.due = Instant::now() + schedule.interval;
-            }
+
+        let result = match found {
+            Ok(blockers) => schedule.record(&blockers, Instant::now()),
+            // Usually a process has just exited, and the next check doesn't confirm the failure.
+            Err(error) => schedule.record_reason(Some(format!("{error:#}")), Instant::now()),
+        };
+        if let Some(result) = result {
+            source.node.send_event(id, InstanceEvent::Inspected(result)).await;
         }
+
         sleep(schedule.pause_after(took, Instant::now())).await;
     }
 }
@@ -101,11 +147,18 @@ fn is_undisturbed(task: &TaskReport) -> bool {
     task.phase == TaskPhase::Running && task.transfer_phase == TransferPhase::Idle
 }
 
-fn lasting_blockers(source: &MigrationSource, machine: &Machine, id: &InstanceId) -> Result<Vec<Blocker>> {
+fn find_blockers(
+    source: &MigrationSource,
+    machine: &Machine,
+    id: &InstanceId,
+    is_thorough: bool,
+) -> Result<Vec<Blocker>> {
     let assignment = source.node.assignment();
-    let mut report =
-        DumpCandidate::inspect_passively(machine, id)?.refusing_shared_locks(&assignment)?.report;
-    report.blockers.retain(|blocker| blocker.timeout().is_none());
+    let inspect = if is_thorough { DumpCandidate::inspect } else { DumpCandidate::inspect_passively };
+    let mut report = inspect(machine, id)?.refusing_shared_locks(&assignment)?.report;
+    // A dry run only warns about these.
+    report.blockers.retain(|blocker| !blocker.is_exec() && !blocker.is_passing_fork());
+
     let policy = assignment.workloads.get(&id.task.workload).map(|workload| &workload.spec.migration);
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let limit_ms = policy.map(|policy| {
@@ -119,12 +172,27 @@ fn lasting_blockers(source: &MigrationSource, machine: &Machine, id: &InstanceId
 #[cfg(test)]
 mod tests {
     use super::*;
+    use container_checkpoint::preflight::{Name, ProcessCondition};
 
     #[test]
     fn slow_check_delays_only_its_own_task() {
         let (now, took) = (Instant::now(), Duration::from_secs(10));
         let mut schedule = Schedule::new(now);
         assert_eq!((schedule.pause_after(took, now), schedule.due - now), (TICK, took * PAUSE_FACTOR));
+    }
+
+    #[test]
+    fn transient_blocker_is_reported_after_its_timeout() {
+        let process = Name { pid: 1, command: "server".into() };
+        let blockers = [Blocker::Process { process, condition: ProcessCondition::SharedMemory }];
+        let start = Instant::now();
+        let mut schedule = Schedule::new(start);
+
+        let results = [0, 14, 16, 18].map(|seconds| schedule.record(&blockers, start + seconds * TICK));
+
+        let migratable = Some(Migratability::Migratable);
+        let blocked = Some(Migratability::Blocked(summarize(&blockers)));
+        assert_eq!(results, [migratable.clone(), migratable, None, blocked]);
     }
 
     #[test]

@@ -42,13 +42,17 @@ pub(super) async fn preflight(
     // Hold the probe lock, or the inspection would find an exec probe's process in the container.
     let turn = probe_locks.lock(&id).await;
     let assignment = source.node.assignment();
-    let inspection = machine.blocking(move |machine| inspect(machine, &assignment, &id, params)).await;
+    let inspection =
+        machine.blocking_for(&id, move |machine, id| inspect(machine, &assignment, id, params)).await;
     drop(turn);
     let inspection = inspection.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
     let counts = &inspection.report.counts;
     let long_freeze = source.history.check_freeze(&task, counts, params.predicted_freeze_limit_ms());
     let mut findings: Vec<PreflightFinding> =
         inspection.blockers.iter().chain(&long_freeze).map(finding).collect();
+    if findings.iter().any(|finding| finding.severity() == Severity::Blocker) {
+        source.rechecks.put(&id, ());
+    }
     findings.extend(offer::query_target(machine, &target, &request.target_address, &inspection).await);
     findings.extend(params.is_postcopy().then(|| postcopy_warning(params)));
     let known = source.history.costs(&task, counts, &target);
