@@ -16,7 +16,8 @@ use tonic::Status;
 use wire::Severity;
 
 /// Timeout for the preflight check in which the agent on a migration's source node inspects the task.
-const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Thousands of sockets take seconds.
+const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// A request for the agent on a migration's source node to check whether the task can migrate, and that
 /// agent's address.

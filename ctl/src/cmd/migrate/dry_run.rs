@@ -6,7 +6,7 @@ use crate::output::migration::format_params;
 use crate::output::text::{bytes, count, manifest_duration, micros};
 use crate::output::{Format, Printer, enum_name};
 use dray_api::json::Json;
-use dray_client::Client;
+use dray_client::{Client, RetryPolicy};
 use dray_proto::time::WireTime;
 use dray_proto::v1::migration_service_client::MigrationServiceClient;
 use dray_proto::v1::{
@@ -14,6 +14,10 @@ use dray_proto::v1::{
     TrackingEngine,
 };
 use std::process::ExitCode;
+use std::time::Duration;
+
+/// Slightly longer than a scheduler waits for the source node.
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(27);
 
 /// Checks whether each task can be migrated and, with `--group`, whether they can be migrated together.
 /// Prints the results without migrating anything.
@@ -33,7 +37,8 @@ pub(super) async fn run(
         };
         let ask =
             async |channel| MigrationServiceClient::new(channel).preflight_migration(request.clone()).await;
-        responses.push(client.call(ask).await.map_err(with_flag_names)?);
+        let response = client.call_with(RetryPolicy::FailFast, Some(INSPECTION_TIMEOUT), ask).await;
+        responses.push(response.map_err(with_flag_names)?);
     }
     let blocked = responses.iter().any(is_blocked);
     if args.group && !blocked {
