@@ -404,6 +404,9 @@ impl DumpThread {
     fn dump<'a>(&'a self, hooks: DumpHooks<'a>) -> Result<DumpOutcome> {
         let criu = self.source.machine.criu.as_ref();
         let criu = criu.context("no working CRIU on this node; run deploy/setup-host.sh")?;
+        for container in self.candidate.all() {
+            container.member.save_memory_limit(&self.source.machine)?;
+        }
         // From here on, a lease renewal doesn't thaw the container.
         self.candidate.all().try_for_each(|one| one.container.hold().map(drop))?;
         let others: Vec<_> = self.candidate.sidecars.iter().map(|one| &one.spec).collect();
@@ -438,6 +441,9 @@ impl DumpThread {
         self.candidate.check_frozen().inspect_err(|_| state.retryable.set(true))?;
         if let Some(blocker) = self.candidate.shared_file_blocker()? {
             return Err(anyhow!("{blocker}"));
+        }
+        for container in self.candidate.all() {
+            container.member.raise_memory_limit(&self.source.machine)?;
         }
         self.source.machine.failpoint_blocking("source-dumping")?;
         self.ensure_not_canceled()?;

@@ -6,7 +6,9 @@
 
 use crate::clock::micros;
 use crate::files::{PathContext as _, read_json, write_json};
-use crate::instance::{ContainerName, InstanceContainer, active_containers, restore_io_limits};
+use crate::instance::{
+    ContainerName, InstanceContainer, active_containers, restore_io_limits, restore_memory_limits,
+};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
 use container_runtime::{Cgroup, CpuQuota};
@@ -77,10 +79,11 @@ impl Quota {
     }
 }
 
-/// Restores the CPU quotas and I/O limits of a task's containers if a previous agent process or a failed
-/// migration changed them. Idempotent.
+/// Restores the CPU quotas, memory limits and I/O limits of a task's containers if a previous agent
+/// process or a failed migration changed them. Idempotent.
 pub(crate) fn lift_throttle(machine: &Machine, id: &InstanceId) -> Result<()> {
     restore_io_limits(machine, id);
+    restore_memory_limits(machine, id);
     let members = active_containers(machine, id)?;
     members.iter().rev().try_for_each(|id| lift(&file(machine, id), &machine.cgroup(id)))
 }

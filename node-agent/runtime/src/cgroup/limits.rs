@@ -4,6 +4,9 @@
 //! directory. That crate's own `Cgroup` type is avoided because it discovers hierarchies itself, resolves
 //! paths from their roots, and swallows errors.
 
+use std::thread;
+use std::time::{Duration, Instant};
+
 use cgroups_rs::MaxValue;
 use oci_spec::runtime::{LinuxCpu, LinuxMemory, LinuxResources};
 use serde::{Deserialize, Serialize};
@@ -28,6 +31,10 @@ const PERIOD_MIN_US: u64 = 20_000;
 
 /// Maximum CPU period that the kernel accepts, in microseconds.
 const PERIOD_MAX_US: u64 = 1_000_000;
+
+/// How long the kernel gets to free a cgroup's memory before its limit is lowered.
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(3);
+const RECLAIM_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The CPU scheduling class of a container relative to its sibling cgroups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -210,9 +217,36 @@ impl Cgroup {
         }
     }
 
+    /// Reads the memory limit in bytes. `None` means unlimited.
+    pub fn memory_max(&self) -> Result<Option<u64>, CgroupError> {
+        let Some(hierarchy) = self.hierarchy(Controller::Memory) else { return Ok(None) };
+        let file = match hierarchy.version {
+            CgroupVersion::V1 => "memory.limit_in_bytes",
+            CgroupVersion::V2 => "memory.max",
+        };
+        Ok(dray_linux::cgroup::parse_memory_limit(&read_existing(&hierarchy.dir.join(file))?))
+    }
+
+    /// Lowers the memory limit of a container that has just released memory. The kernel frees some
+    /// of that later. Until then, v1 refuses a limit below the usage, and v2 kills processes.
+    pub fn lower_memory_max(&self, bytes: u64) -> Result<(), CgroupError> {
+        let hierarchy = self.require_hierarchy(Controller::Memory)?;
+
+        let deadline = Instant::now() + RECLAIM_TIMEOUT;
+        while Instant::now() < deadline {
+            let is_safe = hierarchy.version == CgroupVersion::V1 || reclaim_to(hierarchy, bytes)?;
+            if is_safe && self.set_memory_max(Some(bytes)).is_ok() {
+                return Ok(());
+            }
+            thread::sleep(RECLAIM_INTERVAL);
+        }
+
+        self.set_memory_max(Some(bytes))
+    }
+
     /// Sets the memory limit and the same limit for memory plus swap, so that swap cannot extend it. The swap
     /// limit is skipped on kernels without swap accounting.
-    fn set_memory_max(&self, bytes: Option<u64>) -> Result<(), CgroupError> {
+    pub fn set_memory_max(&self, bytes: Option<u64>) -> Result<(), CgroupError> {
         let hierarchy = self.require_hierarchy(Controller::Memory)?;
         let memory = hierarchy.memory();
         // v1 limits memory plus swap. v2 limits swap alone.
@@ -235,6 +269,15 @@ impl Cgroup {
     pub(super) fn require_hierarchy(&self, controller: Controller) -> Result<&Hierarchy, CgroupError> {
         self.hierarchy(controller).ok_or(CgroupError::Missing { controller })
     }
+}
+
+/// Asks the kernel to reduce a v2 cgroup's memory usage to `bytes`, and returns whether it has.
+fn reclaim_to(hierarchy: &Hierarchy, bytes: u64) -> Result<bool, CgroupError> {
+    let used: u64 = read_existing(&hierarchy.dir.join("memory.current"))?.trim().parse().unwrap_or(0);
+    if used <= bytes {
+        return Ok(true);
+    }
+    Ok(write_existing(&hierarchy.dir.join("memory.reclaim"), &(used - bytes).to_string()).is_ok())
 }
 
 fn signed(value: u64) -> i64 {
