@@ -21,7 +21,7 @@ pub mod restore;
 
 pub use checkpoint_criu as criu;
 pub use checkpoint_files as files;
-pub use checkpoint_fixups::{locks, loopback, sockets, terminals, watches};
+pub use checkpoint_fixups::{chroot, locks, loopback, sockets, terminals, watches};
 pub use checkpoint_inspect::{manifest, preflight, validation, verify};
 pub use checkpoint_memory::{dirty, exclude, pager, pages};
 pub use checkpoint_process::{bounded, freezer, inject, ranges, traced};

@@ -8,7 +8,7 @@ use crate::machine::Machine;
 use agent_core::InstanceEvent;
 use anyhow::Result;
 use container_checkpoint::traced::wait_untraced;
-use container_checkpoint::{PostDumpAction, sockets};
+use container_checkpoint::{PostDumpAction, chroot, sockets};
 use container_network::IncomingBuffer;
 use container_runtime::Adopted;
 use dray_model::ids::InstanceId;
@@ -97,5 +97,18 @@ fn repair_container(machine: &Machine, id: &InstanceContainer) -> Result<()> {
     freezer.freeze(FREEZE_TIMEOUT)?;
     // A killed CRIU leaves the sockets in repair mode.
     sockets::leave_repair(&freezer)?;
+
+    if let Err(error) = remove_proc_stub(machine, id) {
+        tracing::warn!(instance = %id, "failed to remove the stub of /proc: {error:#}");
+    }
+    Ok(())
+}
+
+fn remove_proc_stub(machine: &Machine, id: &InstanceContainer) -> Result<()> {
+    if let Adopted::Live(_, state) = machine.adopt(id)?
+        && let Some(init) = state.init
+    {
+        chroot::remove_proc_stub(init.pid)?;
+    }
     Ok(())
 }

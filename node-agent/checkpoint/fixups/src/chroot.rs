@@ -1,7 +1,7 @@
 //! Lets CRIU dump an init process that has called chroot(2).
 //!
 //! CRIU's code in that process looks for the container's procfs at `/proc`, and otherwise tries to mount one, which the
-//! process may not. It needs the real one only for zombies, so it gets a stub, which stays in the directory:
+//! process may not. It needs the real one only for zombies, so it gets a stub, which migrates with the files:
 //!
 //! ```text
 //! proc/self -> 1     proc/1/cgroup (empty)     proc/1/task/TID -> ..
@@ -25,6 +25,8 @@ use checkpoint_memory::dirty::process::container_pid;
 use dray_linux::mount_view::{MountView, is_chrooted};
 
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC);
+/// Tells the stub's directories from an empty `/proc` of the application.
+const STUB_MARK: Mode = Mode::SVTX;
 /// Maximum number of the links of an earlier dump that are examined. The container can add any number.
 const STALE_LINKS_MAX: usize = 4096;
 
@@ -56,18 +58,51 @@ pub fn ensure_proc_stub(init: i32) -> io::Result<()> {
         .map(|tid| tid.to_string());
     let (root, tids): (_, BTreeSet<String>) =
         (open(format!("/proc/{init}/root"), DIRECTORY, Mode::empty())?, tids.collect());
+    as_owner_of(&root, || create_stub(&root, &tids))
+}
+
+/// Removes the stub of a frozen init process that will resume, and nothing that isn't part of it.
+pub fn remove_proc_stub(init: i32) -> io::Result<()> {
+    if !is_chrooted(init) || unsupported_root(init)?.is_some() {
+        return Ok(());
+    }
+
+    let root = open(format!("/proc/{init}/root"), DIRECTORY, Mode::empty())?;
+    as_owner_of(&root, || match remove_stub(&root) {
+        Err(Errno::NOENT | Errno::NOTEMPTY) => Ok(()),
+        removed => removed,
+    })
+}
+
+fn as_owner_of(root: &OwnedFd, change: impl FnOnce() -> Result<(), Errno> + Send) -> io::Result<()> {
     let as_owner = || {
         // The node's root user has no ID on the container's file systems. These calls affect only this thread.
-        let (owner, privileges) = (fstat(&root)?, capabilities(None)?);
+        let (owner, privileges) = (fstat(root)?, capabilities(None)?);
         setfsgid(Gid::from_raw(owner.st_gid));
         setfsuid(Uid::from_raw(owner.st_uid));
         set_capabilities(None, privileges)?;
-        create_stub(&root, &tids)
+        change()
     };
-    let created = thread::scope(|scope| {
+    let changed = thread::scope(|scope| {
         thread::Builder::new().spawn_scoped(scope, as_owner).map(|thread| thread.join())
     });
-    Ok(created?.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?)
+    Ok(changed?.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?)
+}
+
+fn remove_stub(root: &OwnedFd) -> Result<(), Errno> {
+    let proc = open_directory(root, "proc")?;
+    let process = open_directory(&proc, "1")?;
+
+    remove_links_except(&open_directory(&process, "task")?, &BTreeSet::new())?;
+    unlinkat(&process, "task", AtFlags::REMOVEDIR)?;
+    unlinkat(&process, "cgroup", AtFlags::empty())?;
+    unlinkat(&proc, "1", AtFlags::REMOVEDIR)?;
+    unlinkat(&proc, "self", AtFlags::empty())?;
+
+    if Mode::from_raw_mode(fstat(&proc)?.st_mode).contains(STUB_MARK) {
+        unlinkat(root, "proc", AtFlags::REMOVEDIR)?;
+    }
+    Ok(())
 }
 
 fn create_stub(root: &OwnedFd, tids: &BTreeSet<String>) -> Result<(), Errno> {
@@ -80,21 +115,28 @@ fn create_stub(root: &OwnedFd, tids: &BTreeSet<String>) -> Result<(), Errno> {
         let _absent = unlinkat(&process, "cgroup", AtFlags::empty());
         mknodat(&process, "cgroup", FileType::RegularFile, Mode::from_raw_mode(0o444), 0)?;
     }
-    for link in Dir::read_from(&threads)?.flatten().take(STALE_LINKS_MAX) {
-        if link.file_type() == FileType::Symlink && !tids.contains(&*link.file_name().to_string_lossy()) {
-            unlinkat(&threads, link.file_name(), AtFlags::empty())?;
-        }
-    }
+    remove_links_except(&threads, tids)?;
     tids.iter().try_for_each(|tid| ensure_link(&threads, tid, ".."))
 }
 
-fn ensure_directory(parent: &OwnedFd, name: &str) -> Result<OwnedFd, Errno> {
-    match mkdirat(parent, name, Mode::from_raw_mode(0o555)) {
-        Ok(()) | Err(Errno::EXIST) => {
-            openat2(parent, name, DIRECTORY, Mode::empty(), ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV)
+fn remove_links_except(threads: &OwnedFd, tids: &BTreeSet<String>) -> Result<(), Errno> {
+    for link in Dir::read_from(threads)?.flatten().take(STALE_LINKS_MAX) {
+        if link.file_type() == FileType::Symlink && !tids.contains(&*link.file_name().to_string_lossy()) {
+            unlinkat(threads, link.file_name(), AtFlags::empty())?;
         }
+    }
+    Ok(())
+}
+
+fn ensure_directory(parent: &OwnedFd, name: &str) -> Result<OwnedFd, Errno> {
+    match mkdirat(parent, name, Mode::from_raw_mode(0o555) | STUB_MARK) {
+        Ok(()) | Err(Errno::EXIST) => open_directory(parent, name),
         Err(cause) => Err(cause),
     }
+}
+
+fn open_directory(parent: &OwnedFd, name: &str) -> Result<OwnedFd, Errno> {
+    openat2(parent, name, DIRECTORY, Mode::empty(), ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV)
 }
 
 fn ensure_link(dir: &OwnedFd, name: &str, target: &str) -> Result<(), Errno> {
