@@ -12,6 +12,7 @@ mod execs;
 mod freeze;
 mod frozen;
 mod history;
+mod lowered_limit;
 mod memory;
 mod migration;
 mod pages;

@@ -144,7 +144,10 @@ fn live(
         tracing::warn!(instance = %id, "{error:#}");
         return unknown(parts, id);
     }
-    if let Err(error) = lift_throttle(&parts.lifecycle.machine, id) {
+    // A container that CRIU is restoring gets its limits when it resumes.
+    if state.held.is_none()
+        && let Err(error) = lift_throttle(&parts.lifecycle.machine, id)
+    {
         tracing::warn!(instance = %id, "{error:#}");
     }
     let mut instance = match state.phase {

@@ -2,7 +2,9 @@
 
 use super::MigrationTarget;
 use crate::clock::step;
-use crate::instance::{active_containers, find, live, remove_dump, restore_io_limits, trees};
+use crate::instance::{
+    active_containers, find, live, remove_dump, restore_io_limits, restore_memory_limits, trees,
+};
 use crate::lifecycle::{self, PacketBuffers};
 use crate::machine::Machine;
 use agent_core::InstanceEvent;
@@ -94,7 +96,11 @@ pub(super) async fn try_release(
                 }
                 released.push(container);
             }
-            released.iter().rev().try_for_each(run)
+            released.iter().rev().try_for_each(run)?;
+
+            // CRIU has unmapped its code by now.
+            restore_memory_limits(machine, id);
+            Ok(())
         };
         target.machine.blocking_for(id, resume).await
     };

@@ -156,6 +156,7 @@ pub(super) async fn preflight(
 ) -> Result<DumpCandidate> {
     let (waits, history) = (waits_for_blockers(migration), migration.map(|_| source.history.clone()));
     let assignment = source.node.assignment();
+    let lowered_limit = if migration.is_some() { source.check_lowered_limits(id)? } else { None };
     let check = move |machine: &Machine, id: &InstanceId| {
         let mut candidate = DumpCandidate::inspect(machine, id)?;
         if params.verify == Verification::Contents {
@@ -170,6 +171,7 @@ pub(super) async fn preflight(
         // Clear leftovers of an earlier dump before the free space is measured.
         candidate.clear_dumps()?;
         let mut blockers = candidate.blockers(machine, params)?;
+        blockers.extend(lowered_limit);
         blockers.retain(|blocker| !waits || blocker.timeout().is_none());
         let (counts, limit_ms) = (&candidate.report.counts, params.predicted_freeze_limit_ms());
         blockers.extend(history.and_then(|history| history.check_freeze(&id.task, counts, limit_ms)));

@@ -156,6 +156,7 @@ fn find_blockers(
     let assignment = source.node.assignment();
     let inspect = if is_thorough { DumpCandidate::inspect } else { DumpCandidate::inspect_passively };
     let mut report = inspect(machine, id)?.refusing_shared_locks(&assignment)?.report;
+    report.blockers.extend(source.check_lowered_limits(id)?);
     // A dry run only warns about these.
     report.blockers.retain(|blocker| !blocker.is_exec() && !blocker.is_passing_fork());
 

@@ -48,8 +48,9 @@ pub(super) async fn preflight(
     let inspection = inspection.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
     let counts = &inspection.report.counts;
     let long_freeze = source.history.check_freeze(&task, counts, params.predicted_freeze_limit_ms());
+    let lowered_limit = source.check_lowered_limits(&id).map_err(rpc::internal)?;
     let mut findings: Vec<PreflightFinding> =
-        inspection.blockers.iter().chain(&long_freeze).map(finding).collect();
+        inspection.blockers.iter().chain(&long_freeze).chain(&lowered_limit).map(finding).collect();
     if findings.iter().any(|finding| finding.severity() == Severity::Blocker) {
         source.rechecks.put(&id, ());
     }

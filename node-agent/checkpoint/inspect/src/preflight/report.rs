@@ -208,6 +208,11 @@ pub enum Blocker {
         /// Whether the cause is a single young child process, such as that of Redis's `BGSAVE`.
         may_pass: bool,
     },
+    /// The target would apply a lowered memory limit that the source couldn't.
+    #[error(
+        "the container uses {used} bytes of memory, exceeding its new limit of {limit} bytes: raise the memory limit, or restart the task"
+    )]
+    LoweredLimit { used: u64, limit: u64 },
     /// The target node has too little of a resource.
     #[error(
         "the task needs {needed} bytes of {of} on the target, but only {available} are available: choose another target, or free up capacity on this one"

@@ -1,0 +1,27 @@
+//! Finds a memory limit that was lowered below a container's usage. The container keeps its old
+//! limit on this node, but its copy would get the new one, and be killed.
+
+use super::MigrationSource;
+use crate::instance::InstanceContainer;
+use anyhow::Result;
+use container_checkpoint::preflight::Blocker;
+use dray_model::ids::InstanceId;
+
+impl MigrationSource {
+    pub(crate) fn check_lowered_limits(&self, id: &InstanceId) -> Result<Option<Blocker>> {
+        let task = self.node.task(id)?;
+        for (member, spec) in InstanceContainer::containers(id, &task) {
+            let Some(limit) = spec.resources.limits.memory.map(|limit| limit.0) else { continue };
+            let cgroup = self.machine.cgroup(&member);
+            if cgroup.memory_max()?.is_some_and(|applied| applied <= limit) {
+                continue;
+            }
+
+            let used = cgroup.usage()?.unreclaimable_bytes;
+            if used > limit {
+                return Ok(Some(Blocker::LoweredLimit { used, limit }));
+            }
+        }
+        Ok(None)
+    }
+}
