@@ -5,6 +5,7 @@
 //! cluster network. [`with_app`] appends the migrations' statistics to `target/programs.jsonl`.
 
 use crate::cluster::{Cluster, ClusterSize, repository, with_cluster};
+use crate::side_effects::check_no_side_effects;
 use crate::view::Migration;
 use crate::wait;
 use anyhow::{Context, Result, bail, ensure};
@@ -108,6 +109,7 @@ fn reference(image: &str) -> Result<&'static str> {
         "openjdk" => "openjdk:17",
         "nodejs" => "nodejs:18",
         "python" => "python:3.11",
+        "gunicorn" => "gunicorn:20",
         "caddy" => "caddy:2",
         "postgres18" => "postgres:18",
         "valkey" => "valkey:9",
@@ -227,7 +229,11 @@ impl<'c> AppFixture<'c> {
 
     /// Migrates the application ten times while a client script runs, and returns the client's stdout. Every
     /// second migration uses `verify: contents`, and only the others are timed.
+    ///
+    /// First checks that a dry run, a canceled migration and a checkpoint leave it as it was.
     pub fn migrate_under_load(&mut self, script: &str) -> Result<String> {
+        check_no_side_effects(self.cluster, &self.task, &self.free_node()?)?;
+
         let client = self.spawn_client(script)?;
         let mut predicted_freezes = Vec::new();
         let moves = (0..crate::migration_count(MIGRATIONS)?).map(|number| {
@@ -298,14 +304,15 @@ impl<'c> AppFixture<'c> {
     /// Migrates the application to a node other than the client's, and returns the migration whether it
     /// completed or aborted.
     fn attempt(&self, verify: &str) -> Result<Migration> {
-        let task = self.cluster.task(&self.task)?;
-        let busy = self.cluster.task(CLIENT_TASK)?.node;
-        let free = self.cluster.node_names().into_iter().find(|node| *node != task.node && *node != busy);
-        self.wait_for_migration(&self.cluster.migrate_with(
-            &self.task,
-            &free.context("cluster needs a third node")?,
-            &["--verify", verify],
-        )?)
+        let name = self.cluster.migrate_with(&self.task, &self.free_node()?, &["--verify", verify])?;
+        self.wait_for_migration(&name)
+    }
+
+    /// Returns a node that runs neither the application nor the client.
+    fn free_node(&self) -> Result<String> {
+        let busy = [self.cluster.task(&self.task)?.node, self.cluster.task(CLIENT_TASK)?.node];
+        let free = self.cluster.node_names().into_iter().find(|node| !busy.contains(node));
+        free.context("cluster needs a third node")
     }
 
     /// Waits until a migration has completed or aborted.

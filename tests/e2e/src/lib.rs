@@ -8,6 +8,7 @@
 //! - [`soak`] runs random migrations with random faults.
 //! - [`app_fixture`] runs a real application with a client container, and [`postgres`] verifies PostgreSQL with
 //!   pgbench and SQL.
+//! - [`side_effects`] checks that inspecting or copying a task leaves it as it was.
 //! - [`cluster::audit`] checks what actually runs on the nodes, independently of what the cluster reports.
 //! - [`cluster::leaks`] compares the host's resources before and after a test.
 //!
@@ -30,6 +31,7 @@ pub mod process;
 pub mod promise;
 pub mod registry;
 pub mod shop;
+pub mod side_effects;
 pub mod soak;
 pub mod speed;
 pub mod talk;

@@ -118,7 +118,7 @@ pub fn is_traced(pid: i32) -> bool {
 }
 
 /// Reads one field of `/proc/PID/status`.
-fn field(pid: i32, name: &str) -> Option<String> {
+pub(crate) fn field(pid: i32, name: &str) -> Option<String> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     status.lines().find_map(|line| line.strip_prefix(name)).map(|value| value.trim().to_owned())
 }

@@ -141,6 +141,12 @@ impl Cluster {
     /// Reads those of the cgroup files `names` that exist for a task's container, in the unified hierarchy or
     /// in the v1 hierarchy of `controller`. Fails unless exactly one instance has processes.
     pub fn cgroup_files(&self, task: &str, controller: &str, names: &[&str]) -> Result<Vec<String>> {
+        let files = self.cgroup_paths(task, controller, names)?;
+        Ok(files.iter().filter_map(|file| std::fs::read_to_string(file).ok()).collect())
+    }
+
+    /// Returns the paths of the files that [`Cluster::cgroup_files`] reads.
+    pub fn cgroup_paths(&self, task: &str, controller: &str, names: &[&str]) -> Result<Vec<PathBuf>> {
         let all = self.processes_of(task)?;
         ensure!(all.len() == 1, "expected one instance of {task} with processes, found {:?}", all.keys());
         let pid = all.values().flatten().next().with_context(|| format!("{task} has no process"))?;
@@ -152,7 +158,7 @@ impl Cluster {
             Some(Path::new("/sys/fs/cgroup").join(top).join(path))
         });
         let files = dirs.flat_map(|dir| names.iter().map(move |name| dir.join(name)));
-        Ok(files.filter_map(|file| std::fs::read_to_string(file).ok()).collect())
+        Ok(files.filter(|file| file.exists()).collect())
     }
 
     /// Returns the directory that holds a node's persistent state.

@@ -50,6 +50,7 @@ mod scheduler_data_loss;
 mod secrets;
 mod service_names;
 mod shared_paths;
+mod side_effects;
 mod soak;
 mod task_commands;
 mod updates;

@@ -68,6 +68,49 @@ fn redis_with_1000_connections() -> Result<()> {
     })
 }
 
+/// Each save starts when the last one ends, so migrations carry the child that is writing it.
+#[test]
+fn redis_with_continuous_bgsave() -> Result<()> {
+    migrate_during_saves(AppSpec { name: "bgsave", ..REDIS }, "0.05")
+}
+
+/// The copies of Redis and its child would exceed the limit, so migrations wait for a pause.
+#[test]
+fn redis_with_bgsave_near_its_limit() -> Result<()> {
+    migrate_during_saves(AppSpec { name: "tight", memory: "100Mi", ..REDIS }, "3")
+}
+
+fn migrate_during_saves(redis: AppSpec<'_>, pause_seconds: &str) -> Result<()> {
+    let args = &["/etc/redis/redis.conf", "--enable-debug-command", "yes", "--rdb-key-save-delay", "2000"];
+    with_app(AppSpec { args, ..redis }, |stage| {
+        let ip = stage.ip()?;
+        let cli = format!("redis-cli -h {ip}");
+        let fill = "for n = 1000, 1599 do redis.call('SET', n, string.rep(n, 24000)) end";
+        stage.run_until_ok(&format!("{cli} EVAL \"{fill}\" 0"))?;
+        let digest = stage.run(&format!("{cli} DEBUG DIGEST"))?;
+
+        let saves = format!(
+            "until [ -e /tmp/stop ]; do
+                {cli} BGSAVE | grep -q started || echo 'BGSAVE was refused' >&2
+                while {cli} INFO persistence | grep -q rdb_bgsave_in_progress:1; do sleep 0.2; done
+                {cli} INFO persistence | grep rdb_last_bgsave_status:err >&2
+                sleep {pause_seconds}
+            done"
+        );
+        let increments = increment_script(ip, 10, 20_000);
+        let acknowledged = stage.migrate_under_load(&format!("{saves} & {increments}; wait"))?;
+
+        let counted = stage.run(&format!("{cli} GETDEL load"))?;
+        ensure!(counted.trim() == acknowledged.trim(), "{counted} counted, {acknowledged} acknowledged");
+        ensure!(stage.run(&format!("{cli} DEBUG DIGEST"))? == digest, "the keys in memory have changed");
+
+        let saved = stage
+            .run(&format!("{cli} DEBUG RELOAD NOSAVE; {cli} DEL load >/dev/null; {cli} DEBUG DIGEST"))?;
+        ensure!(saved == format!("OK\n{digest}"), "memory {digest}, file {saved}");
+        Ok(())
+    })
+}
+
 #[test]
 fn valkey_with_io_threads() -> Result<()> {
     let command =

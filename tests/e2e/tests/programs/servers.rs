@@ -1,4 +1,4 @@
-//! Servers that keep connections open: nginx, Caddy, Java, Node.js, CPython and Jupyter.
+//! Servers that keep connections open: nginx, Caddy, Java, Node.js, CPython, gunicorn and Jupyter.
 
 use crate::python;
 use anyhow::{Context, Result, ensure};
@@ -131,6 +131,25 @@ fn serve_and_check(server: AppSpec<'_>) -> Result<()> {
         let status = stage.run(&format!("wget -q -O - {url}/check"))?;
         ensure!(number_after(&status, "wrong")? == 0, "{status}");
         check_request_counts(&report, number_after(&status, "requests")?, 50)
+    })
+}
+
+/// The workers share the application's data with the master since their fork.
+#[test]
+fn gunicorn_with_preload() -> Result<()> {
+    let start = "printf %s \"$0\" >app.py; exec python3 -m gunicorn --preload --workers 4 --threads 2 \
+        --keep-alive 600 --timeout 600 --bind :8080 app";
+    let args = &[start, include_str!("served/preloaded.py")];
+
+    with_app(AppSpec { name: "gunicorn", image: "gunicorn", args, memory: "512Mi", ..JAVA }, |stage| {
+        let url = format!("http://{}:8080", stage.ip()?);
+        stage.run_until_ok(&format!("wget -q -O - {url}/check | grep 'forks 4'"))?;
+
+        let report = stage.migrate_under_load(&wrk(16, &format!("{url}/")))?;
+
+        let status = stage.run(&format!("wget -q -O - {url}/check"))?;
+        ensure!(status.ends_with("wrong 0 forks 4"), "{status}");
+        check_request_counts(&report, number_after(&status, "requests")?, 16)
     })
 }
 
