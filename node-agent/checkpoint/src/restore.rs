@@ -26,7 +26,6 @@ pub use checkpoint_inspect::spec::{MountSource, RestoreSpec, TcpRestoreMode};
 
 use checkpoint_criu::jail::{self, open_detached};
 use checkpoint_criu::{Criu, CriuSession, FastBreakpoints, SharedNamespaces};
-use checkpoint_fixups::terminals;
 use checkpoint_inspect::validation::{self, AddedRestriction, ImageValidationError};
 use checkpoint_inspect::verify::VerifyError;
 use std::collections::BTreeSet;
@@ -231,11 +230,11 @@ impl PreparedRestore {
         inherited.extend(self.pid_namespace.take().into_iter().chain(memfds));
         let request = request(&self.spec, inherited, images.as_raw_fd(), logs.as_raw_fd());
         let log = self.spec.logs.join(RESTORE_LOG_FILE);
-        let terminals = terminals::TerminalRestorer::of(manifest.terminals);
         let checkpoint = RestoreInputs {
             locks,
             seals,
-            terminals,
+            terminals: manifest.terminals,
+            zombies: checkpoint_criu::zombies::exit_statuses(&self.spec.images)?,
             added_restrictions,
             databases: manifest.databases,
             cgroups: manifest.cgroups,

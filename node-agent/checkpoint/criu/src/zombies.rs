@@ -16,18 +16,38 @@ const GROUP: u32 = 3;
 const SESSION: u32 = 4;
 const CORE_TASK: u32 = 3;
 const TASK_STATE: u32 = 1;
+const TASK_EXIT_STATUS: u32 = 2;
 const ZOMBIE: u32 = 2;
 
 /// Patches the process tree in CRIU's images. Idempotent.
 pub fn leave_dead_sessions(images: &Path) -> Result<(), ImagePatchError> {
-    let is_zombie = |pid: u32| {
-        let core = read_bounded(&images.join(format!("core-{pid}.img"))).unwrap_or_default();
-        let core = wire::entries(core.get(MAGIC_BYTES..).unwrap_or_default()).next().and_then(Result::ok);
-        core.is_some_and(|core| {
-            core.message(CORE_TASK).and_then(|task| task.number(TASK_STATE)) == Ok(ZOMBIE)
-        })
-    };
+    let is_zombie = |pid| exit_status(images, pid).is_some();
     edit_entries(&images.join("pstree.img"), |tree| patch(tree, is_zombie))
+}
+
+/// Returns the wait(2) status of each zombie in CRIU's images, by its PID in the container.
+pub fn exit_statuses(images: &Path) -> Result<BTreeMap<i32, i32>, ImagePatchError> {
+    let mut statuses = BTreeMap::new();
+    edit_entries(&images.join("pstree.img"), |tree| {
+        for process in tree {
+            let pid = process.number(PID)?;
+            if let Some(status) = exit_status(images, pid) {
+                statuses.insert(pid.cast_signed(), status.cast_signed());
+            }
+        }
+        Ok(())
+    })?;
+
+    Ok(statuses)
+}
+
+/// Returns `None` unless the process is a zombie.
+fn exit_status(images: &Path, pid: u32) -> Option<u32> {
+    let image = read_bounded(&images.join(format!("core-{pid}.img"))).ok()?;
+    let core = wire::entries(image.get(MAGIC_BYTES..)?).next()?.ok()?;
+    let task = core.message(CORE_TASK).ok()?;
+
+    task.number(TASK_EXIT_STATUS).ok().filter(|_| task.number(TASK_STATE) == Ok(ZOMBIE))
 }
 
 /// Parents are listed before their children.

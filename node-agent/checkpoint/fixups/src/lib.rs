@@ -8,5 +8,7 @@ pub mod loopback;
 pub mod sockets;
 pub mod sqlite;
 pub mod terminals;
+pub mod tracer;
 pub mod vfork;
 pub mod watches;
+mod zombies;

@@ -24,15 +24,13 @@ mod plan;
 mod syscalls;
 mod tracer;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
-use std::os::fd::OwnedFd;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use checkpoint_criu::CriuEvent;
 use checkpoint_process::freezer::{Freezer, FreezerError};
 use checkpoint_process::inject::{InjectError, inject_syscalls};
 use checkpoint_process::name::Name;
@@ -42,7 +40,7 @@ pub use images::external;
 pub use inspect::{ProcessTerminals, is_terminal};
 pub use plan::TerminalBlocker;
 pub use plan::blockers;
-use tracer::TracerThread;
+pub(crate) use tracer::TerminalSetup;
 
 /// A pseudoterminal of a container. PIDs and process group IDs are in the container's PID namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,12 +86,6 @@ pub enum TerminalError {
     Mismatch,
 }
 
-/// Restores a container's controlling terminals in response to CRIU's notifications.
-pub struct TerminalRestorer {
-    terminals: Vec<Terminal>,
-    tracer: Option<TracerThread>,
-}
-
 /// Returns the terminals of a container that CRIU has just dumped, and adds the terminal information that
 /// CRIU omits to its image files.
 pub fn record(freezer: &Freezer, images: &Path) -> Result<Vec<Terminal>, TerminalError> {
@@ -110,50 +102,30 @@ pub fn record(freezer: &Freezer, images: &Path) -> Result<Vec<Terminal>, Termina
     Ok(terminals)
 }
 
-impl TerminalRestorer {
-    pub fn of(terminals: Vec<Terminal>) -> Self {
-        Self { terminals, tracer: None }
+/// Gives the restored processes their foreground groups, and takes away terminals that they didn't
+/// have. Call this in CRIU's `post-restore` hook.
+pub(crate) fn correct(
+    terminals: &[Terminal],
+    setup: &TerminalSetup,
+    freezer: &Freezer,
+) -> Result<(), TerminalError> {
+    if setup.slaves.is_empty() {
+        return Ok(());
     }
 
-    /// Runs the step of restoring controlling terminals that belongs to a CRIU hook. After `post-restore`, no
-    /// process is ptraced any more.
-    pub fn handle_event(
-        &mut self,
-        event: &CriuEvent,
-        init: Option<i32>,
-        cgroups: &[PathBuf],
-    ) -> Result<(), TerminalError> {
-        let controls = self.terminals.iter().any(|terminal| terminal.session.is_some());
-        if let Some(init) = init.filter(|_| controls && *event == CriuEvent::PostSetupNamespaces) {
-            self.tracer = Some(TracerThread::start(init, self.terminals.clone())?);
-        }
-        let Some(tracer) = self.tracer.take_if(|_| *event == CriuEvent::PostRestore) else {
-            return Ok(());
+    let processes = inspect_processes(freezer.pids()?, |pid| ProcessTerminals::read(pid, &[]))?;
+    for terminal in terminals {
+        let Some((session, slave)) = terminal.session.as_ref().zip(setup.slaves.get(&terminal.number)) else {
+            continue;
         };
-        let slaves = tracer.finish()?;
-        let freezer = cgroups.iter().find_map(|dir| Freezer::at(dir).ok());
-        let freezer = freezer.ok_or_else(|| {
-            TerminalError::Inspect(io::Error::other("the container's cgroups have no freezer"))
-        })?;
-        self.correct(&inspect_processes(freezer.pids()?, |pid| ProcessTerminals::read(pid, &[]))?, &slaves)
+
+        let corrections = plan::corrections(terminal.number, session, &processes);
+        for (pid, request) in corrections.ok_or(TerminalError::Mismatch)? {
+            inject_syscalls(pid, |injection| syscalls::inject_ioctl(injection, slave, request))?;
+        }
     }
 
-    fn correct(
-        &self,
-        processes: &[ProcessTerminals],
-        slaves: &BTreeMap<u32, OwnedFd>,
-    ) -> Result<(), TerminalError> {
-        for terminal in &self.terminals {
-            let Some((session, slave)) = terminal.session.as_ref().zip(slaves.get(&terminal.number)) else {
-                continue;
-            };
-            let corrections = plan::corrections(terminal.number, session, processes);
-            for (pid, request) in corrections.ok_or(TerminalError::Mismatch)? {
-                inject_syscalls(pid, |injection| syscalls::inject_ioctl(injection, slave, request))?;
-            }
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 /// Reads the terminal state of each process, skipping processes that have exited.

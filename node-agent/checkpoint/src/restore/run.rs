@@ -1,6 +1,6 @@
 //! Handles CRIU's notifications during a restore.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
@@ -15,7 +15,8 @@ use checkpoint_criu::{FastCgroupAttach, SharedNamespaces, refusal};
 use checkpoint_fixups::cgroups::CgroupTree;
 use checkpoint_fixups::locks::{self, HeldLock};
 use checkpoint_fixups::sqlite::{self, CachedFileId};
-use checkpoint_fixups::terminals;
+use checkpoint_fixups::terminals::Terminal;
+use checkpoint_fixups::tracer::RestoreTracer;
 use checkpoint_inspect::spec::RestoreSpec;
 use checkpoint_inspect::validation::AddedRestriction;
 use checkpoint_inspect::verify::{RestoreVerifier, SnapshotLoader, VerifyError};
@@ -30,7 +31,9 @@ pub(super) struct RestoreInputs {
     pub(super) databases: Vec<CachedFileId>,
     pub(super) cgroups: CgroupTree,
     pub(super) seals: super::memfds::PendingSeals,
-    pub(super) terminals: terminals::TerminalRestorer,
+    pub(super) terminals: Vec<Terminal>,
+    /// The wait(2) status of each zombie, by PID in the container.
+    pub(super) zombies: BTreeMap<i32, i32>,
     pub(super) added_restrictions: BTreeSet<AddedRestriction>,
 }
 
@@ -48,6 +51,7 @@ pub(super) struct RestoreRun<'a> {
     /// Init PID of the task's main container, and the namespaces shared with it.
     joins: Option<(i32, SharedNamespaces)>,
     joiner: Option<NamespaceJoiner>,
+    tracer: Option<RestoreTracer>,
     /// Keeps moving a process into a cgroup fast until the restored init is in its cgroups. It is dropped
     /// then, because later hooks may fork and need a single-threaded process.
     fast_attach: Option<FastCgroupAttach>,
@@ -76,6 +80,7 @@ impl<'a> RestoreRun<'a> {
             criu,
             joins: main.zip(spec.shares),
             joiner: None,
+            tracer: None,
             fast_attach: Some(FastCgroupAttach::enable(&spec.cgroups)),
             hook,
             init: None,
@@ -112,10 +117,7 @@ impl<'a> RestoreRun<'a> {
         self.phases.restore += worked;
         self.init = notification.pid.or(self.init);
         self.join(&notification.event).map_err(|cause| refusal(&RestoreError::Join(cause)))?;
-        self.inputs
-            .terminals
-            .handle_event(&notification.event, self.init, &self.spec.cgroups)
-            .map_err(|error| refusal(&error))?;
+        self.trace(&notification.event)?;
         match notification.event {
             CriuEvent::SetupNamespaces => {
                 self.enter_cgroups()?;
@@ -221,6 +223,21 @@ impl<'a> RestoreRun<'a> {
             self.joiner = Some(NamespaceJoiner::start(self.criu, main, shares)?);
         }
         self.joiner.take_if(|_| *event == CriuEvent::SetupNamespaces).map_or(Ok(()), NamespaceJoiner::finish)
+    }
+
+    /// Corrects the terminals and zombies while CRIU creates the processes.
+    fn trace(&mut self, event: &CriuEvent) -> HookResult {
+        let RestoreInputs { terminals, zombies, .. } = &self.inputs;
+
+        if *event == CriuEvent::PostSetupNamespaces {
+            self.tracer =
+                RestoreTracer::start(self.init()?, terminals, zombies).map_err(|error| refusal(&error))?;
+        }
+        if let Some(tracer) = self.tracer.take_if(|_| *event == CriuEvent::PostRestore) {
+            tracer.finish(terminals, &self.freezer()?).map_err(|error| refusal(&error))?;
+        }
+
+        Ok(())
     }
 
     /// Makes the processes reacquire the file locks that CRIU lost. At `post-restore`, none of them has run

@@ -19,6 +19,7 @@ mod endpoints;
 mod engine;
 mod floating_ips;
 mod health;
+mod hidden_state;
 mod image_compatibility;
 mod images;
 mod ingress;

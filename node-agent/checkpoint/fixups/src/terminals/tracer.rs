@@ -8,27 +8,21 @@
 //! | `clone3`, `getpgrp` | forks a child; has forked all children | first makes init create the terminals, or a leader acquire its own |
 //! | `openat` of `ptmx` | creates terminals until one has the wanted index | returns our masters instead, lowest index first |
 //! | `ioctl(TIOCSPTLCK)` | keeps the terminal that it created last | closes our copy of that master |
-//!
-//! A process stops at syscalls only while one of those is still expected from it. When the tracer thread
-//! exits, the kernel detaches from all processes.
 
 use super::syscalls::{self, PTMX_PATH, TerminalIoctl};
 use super::{Terminal, TerminalError};
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
-use std::sync::mpsc;
-use std::thread::{self, JoinHandle};
 
 use nix::unistd::{Pid, getsid};
 use rustix::fs::{OFlags, fcntl_setfl};
 
 use super::TerminalError::{Mismatch, Trace};
-use checkpoint_memory::dirty::process::container_pid;
+use crate::tracer::SyscallEntry;
 use checkpoint_process::inject::{InjectError, InjectionSession};
-use checkpoint_process::sys::ptrace::{self, Registers, ResumeMode, StopReason};
+use checkpoint_process::sys::ptrace::{self, Registers, ResumeMode};
 
 /// The highest pseudoterminal index (under `/dev/pts`) that CRIU can dump.
 const PTY_INDEX_MAX: u32 = 1000;
@@ -39,16 +33,10 @@ const SYSCALL_BYTES: u64 = 2;
 /// Pseudoterminal master or slave descriptors, keyed by the index under `/dev/pts`.
 type TerminalFds = BTreeMap<u32, OwnedFd>;
 
-/// Handle to the thread that traces restored processes to set up their terminals.
-pub(super) struct TracerThread {
-    slaves: mpsc::Receiver<Result<TerminalFds, TerminalError>>,
-    thread: JoinHandle<()>,
-}
-
-/// State of the thread that ptraces restored processes to set up their terminals. PIDs are in the container's
-/// PID namespace.
+/// The progress of setting up terminals in restored processes. PIDs are in the container's PID
+/// namespace.
 #[derive(Default)]
-struct Tracer {
+pub(crate) struct TerminalSetup {
     /// Pseudoterminals that the restored init process has yet to create.
     to_create: Vec<Terminal>,
     /// Terminal index by PID, for session leaders that have yet to acquire their controlling terminal.
@@ -58,82 +46,35 @@ struct Tracer {
     /// For each process, the index of the pseudoterminal most recently substituted as the result of CRIU's
     /// open of `ptmx`.
     offered: BTreeMap<i32, u32>,
-    slaves: TerminalFds,
+    pub(super) slaves: TerminalFds,
 }
 
-/// A traced process that is stopped at syscall entry.
-struct SyscallEntry {
-    /// Host PID.
-    pid: i32,
-    registers: Registers,
-}
+impl TerminalSetup {
+    pub(crate) fn new(terminals: &[Terminal]) -> Result<Self, TerminalError> {
+        if terminals.iter().all(|terminal| terminal.session.is_none()) {
+            return Ok(Self::default());
+        }
 
-impl TracerThread {
-    /// Starts ptracing a restored container's init process while CRIU waits in its `post-setup-namespaces`
-    /// hook.
-    pub(super) fn start(init: i32, terminals: Vec<Terminal>) -> Result<Self, TerminalError> {
         let is_in_order = terminals.is_sorted_by(|one, next| one.number < next.number);
         if !is_in_order || terminals.iter().any(|terminal| terminal.number > PTY_INDEX_MAX) {
             return Err(Mismatch);
         }
-        let ((seized_sender, seized), (slaves_sender, slaves)) = (mpsc::channel(), mpsc::channel());
-        let trace = move || {
-            // If the receiver is gone, the restore has already failed for another reason.
-            let _sent = seized_sender.send(ptrace::seize(init).and_then(|()| ptrace::interrupt(init)));
-            let _sent = slaves_sender.send(Tracer { to_create: terminals, ..Tracer::default() }.run());
-        };
-        let thread = thread::Builder::new().name("terminals".to_owned()).spawn(trace).map_err(Trace)?;
-        seized.recv().map_err(io::Error::other).flatten().map_err(Trace)?;
-        Ok(Self { slaves, thread })
+
+        Ok(Self { to_create: terminals.to_vec(), ..Self::default() })
     }
 
-    /// Joins the ptrace thread and returns the slave descriptors of the restored controlling terminals. Call
-    /// this in CRIU's `post-restore` hook.
-    pub(super) fn finish(self) -> Result<TerminalFds, TerminalError> {
-        // The thread sends its result before detaching from the last process. If there is no result yet, it
-        // is waiting for a syscall that will never come, and exits when the processes are killed.
-        let slaves = self.slaves.try_recv().map_err(|_| Mismatch)?;
-        self.thread.join().map_err(|_| Trace(io::Error::other("the tracing thread panicked")))?;
-        slaves
-    }
-}
-
-impl Tracer {
-    fn run(mut self) -> Result<TerminalFds, TerminalError> {
-        let mut numbers = BTreeMap::new();
-        loop {
-            let (pid, stop) = ptrace::await_any().map_err(Trace)?;
-            // Each process first stops with a trap.
-            if stop == StopReason::Trap {
-                numbers.insert(pid, container_pid(pid).map_err(Trace)?);
-            }
-            let process = numbers.get(&pid).copied().flatten().map_or(0, u32::cast_signed);
-            if stop == StopReason::Syscall
-                && let Some(call) = SyscallEntry::entered(pid).map_err(Trace)?
-            {
-                self.on_syscall(process, &call)?;
-            }
-            if self.to_create.is_empty() && self.leaders.is_empty() && self.masters.is_empty() {
-                return Ok(self.slaves);
-            }
-            let how = if self.needs_syscall_stops(process) {
-                ResumeMode::UntilSyscall
-            } else {
-                ResumeMode::Continue
-            };
-            let signal = if let StopReason::Signal(signal) = stop { signal } else { 0 };
-            ptrace::resume(pid, how, signal).map_err(Trace)?;
-        }
+    pub(crate) fn is_done(&self) -> bool {
+        self.to_create.is_empty() && self.leaders.is_empty() && self.masters.is_empty()
     }
 
     /// Returns whether a syscall of this restored process may still need intercepting to set up terminals.
     /// Until the terminals are created, only the container's init process is traced.
-    fn needs_syscall_stops(&self, process: i32) -> bool {
+    pub(crate) fn needs_syscall_stops(&self, process: i32) -> bool {
         let opens = self.masters.values().any(|(terminal, _)| terminal.openers.contains(&process));
         opens || !self.to_create.is_empty() || self.leaders.contains_key(&process)
     }
 
-    fn on_syscall(&mut self, process: i32, call: &SyscallEntry) -> Result<(), TerminalError> {
+    pub(crate) fn on_syscall(&mut self, process: i32, call: &SyscallEntry) -> Result<(), TerminalError> {
         match call.registers.orig_rax.cast_signed() {
             libc::SYS_clone3 | libc::SYS_getpgrp if !self.to_create.is_empty() => self.create_terminals(call),
             // CRIU forks the children that belong to the inherited session before it creates the new session.
@@ -187,12 +128,6 @@ impl Tracer {
 }
 
 impl SyscallEntry {
-    /// Returns the syscall that a stopped process is entering, or `None` at a syscall exit.
-    fn entered(pid: i32) -> io::Result<Option<Self>> {
-        let registers = ptrace::registers(pid)?;
-        Ok((registers.rax.cast_signed() == -i64::from(libc::ENOSYS)).then_some(Self { pid, registers }))
-    }
-
     fn is_from_session_leader(&self) -> bool {
         let pid = Pid::from_raw(self.pid);
         getsid(Some(pid)) == Ok(pid)

@@ -31,7 +31,7 @@ macro_rules! compared {
 }
 
 compared! {
-    Processes "process tree" Criu "Processes and threads with their IDs, parents, process groups and sessions; zombie children"
+    Processes "process tree" Both "Processes and threads with their IDs, parents, process groups and sessions; zombie children with their exit codes or signals"
     Names "names" Criu "The name of each thread, and the path of the executable"
     Credentials "credentials" Criu "User and group IDs of each thread; whether a non-root process is dumpable"
     Capabilities "capabilities" Criu "All five capability sets of each thread"

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::proc::ProcDir;
+use crate::proc::{Fields, ProcDir};
 use crate::verify::Row;
 use crate::verify::container::{Container, Process};
 use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
@@ -38,6 +38,7 @@ pub(in crate::verify) const LIMITS: [&str; 16] = [
 const TERMINAL: usize = 7;
 const FOREGROUND: usize = 8;
 const LAYOUT: [usize; 10] = [26, 27, 28, 45, 46, 47, 48, 49, 50, 51];
+const EXIT_STATUS: usize = 52;
 
 pub(super) fn record(
     container: &Container,
@@ -64,13 +65,11 @@ pub(super) fn record(
     }
     record_stat(container, subject, &dir.read("stat")?, into);
     record_timers(subject, &dir.read("timers")?, into);
-    record_children(subject, dir, into)
+    record_children(container, subject, dir, into)
 }
 
 fn record_stat(container: &Container, subject: FactSubject, stat: &str, into: &mut Snapshot) {
-    let after_name: Vec<&str> =
-        stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace().collect();
-    let field = |number: usize| after_name.get(number - 3).copied().unwrap_or_default();
+    let field = stat_fields(stat);
     into.record(Row::Terminals, subject, "the controlling terminal", field(TERMINAL));
     let foreground = container.id_of(field(FOREGROUND).parse().unwrap_or(0));
     // The foreground job may have just exited.
@@ -83,6 +82,13 @@ fn record_stat(container: &Container, subject: FactSubject, stat: &str, into: &m
         "the place of code, data and arguments",
         join_values(LAYOUT.map(field)),
     );
+}
+
+/// Returns a function that looks up a field of `/proc/PID/stat` by its number.
+fn stat_fields<'a>(stat: &'a str) -> impl Fn(usize) -> &'a str {
+    let after_name: Vec<&str> =
+        stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace().collect();
+    move |number| after_name.get(number - 3).copied().unwrap_or_default()
 }
 
 /// Records POSIX timers. Each has four lines (proc_pid_timers(5)); the third ends in a host TID, which is
@@ -101,10 +107,46 @@ fn record_timers(subject: FactSubject, timers: &str, into: &mut Snapshot) {
 
 /// Records the number of child processes. Zombie children aren't in the cgroup, but their parent may still
 /// wait for them.
-fn record_children(subject: FactSubject, dir: &ProcDir, into: &mut Snapshot) -> io::Result<()> {
+fn record_children(
+    container: &Container,
+    subject: FactSubject,
+    dir: &ProcDir,
+    into: &mut Snapshot,
+) -> io::Result<()> {
     let threads = dir.subdir("task")?;
-    let of = |tid| Ok(threads.read(&format!("{tid}/children"))?.split_ascii_whitespace().count());
-    let children = threads.numeric_entries()?.into_iter().map(of).sum::<io::Result<usize>>()?;
-    into.record(Row::Processes, subject, "the number of children", children);
+    let mut children = Vec::new();
+    for tid in threads.numeric_entries()? {
+        let listed = threads.read(&format!("{tid}/children"))?;
+        children.extend(listed.split_ascii_whitespace().flat_map(str::parse::<i32>));
+    }
+
+    into.record(Row::Processes, subject, "the number of children", children.len());
+    for child in children {
+        if container.id_of(child) == 0 {
+            record_exit_status(subject, &ProcDir::of(child)?, into)?;
+        }
+    }
+
+    Ok(())
+}
+
+/// Records how a child has exited, if it has. Omits `WCOREDUMP`, which only a new core dump sets.
+fn record_exit_status(parent: FactSubject, child: &ProcDir, into: &mut Snapshot) -> io::Result<()> {
+    let text = child.read("status")?;
+    let fields = Fields::of(&text);
+    if !fields.get("State").starts_with('Z') {
+        return Ok(());
+    }
+
+    let stat = child.read("stat")?;
+    let status = stat_fields(&stat)(EXIT_STATUS).parse().map_err(io::Error::other)?;
+    let value = if libc::WIFEXITED(status) {
+        format!("code {}", libc::WEXITSTATUS(status))
+    } else {
+        format!("signal {}", libc::WTERMSIG(status))
+    };
+
+    let id = fields.innermost("NSpid");
+    into.record(Row::Processes, parent, format_args!("the exit status of child {id}"), value);
     Ok(())
 }

@@ -1,0 +1,117 @@
+//! Traces the processes that CRIU is restoring, to correct some of their syscalls. A process can
+//! have only one tracer, so terminals and zombies share this one. Most restores need none.
+//!
+//! The processes still run CRIU's code. Each stops at syscalls only while a correction is expected
+//! in it. When the tracer thread exits, the kernel detaches from all processes.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::mpsc;
+use std::thread::{self, JoinHandle};
+
+use thiserror::Error;
+
+use crate::terminals::{self, Terminal, TerminalError, TerminalSetup};
+use crate::zombies::PendingExits;
+use checkpoint_memory::dirty::process::container_pid;
+use checkpoint_process::freezer::Freezer;
+use checkpoint_process::sys::ptrace::{self, Registers, ResumeMode, StopReason};
+
+/// An error correcting the syscalls of processes that are being restored.
+#[derive(Debug, Error)]
+pub enum RestoreTraceError {
+    #[error("failed to trace the restored processes")]
+    Trace(#[from] io::Error),
+    #[error(transparent)]
+    Terminal(#[from] TerminalError),
+}
+
+/// Handle to the thread that traces the processes of one restore.
+pub struct RestoreTracer {
+    result: mpsc::Receiver<Result<TerminalSetup, RestoreTraceError>>,
+    thread: JoinHandle<()>,
+}
+
+/// A traced process that is stopped at syscall entry.
+pub(crate) struct SyscallEntry {
+    /// Host PID.
+    pub(crate) pid: i32,
+    pub(crate) registers: Registers,
+}
+
+impl RestoreTracer {
+    /// Starts tracing, unless there is nothing to correct. `zombies` has the wait(2) status of each
+    /// zombie. Call this in CRIU's `post-setup-namespaces` hook.
+    pub fn start(
+        init: i32,
+        terminals: &[Terminal],
+        zombies: &BTreeMap<i32, i32>,
+    ) -> Result<Option<Self>, RestoreTraceError> {
+        let setup = TerminalSetup::new(terminals)?;
+        let exits = PendingExits::of(zombies);
+        if setup.is_done() && exits.is_done() {
+            return Ok(None);
+        }
+
+        let (seized_sender, seized) = mpsc::channel();
+        let (result_sender, result) = mpsc::channel();
+        let thread = thread::Builder::new().name("tracer".to_owned()).spawn(move || {
+            // If a receiver is gone, the restore has already failed for another reason.
+            let _sent = seized_sender.send(ptrace::seize(init).and_then(|()| ptrace::interrupt(init)));
+            let _sent = result_sender.send(trace(setup, exits));
+        })?;
+        seized.recv().map_err(io::Error::other)??;
+
+        Ok(Some(Self { result, thread }))
+    }
+
+    /// Ends the tracing, and completes the terminals. Call this in CRIU's `post-restore` hook.
+    pub fn finish(self, terminals: &[Terminal], freezer: &Freezer) -> Result<(), RestoreTraceError> {
+        // The thread sends its result before detaching from the last process. Without a result, it
+        // is waiting for a syscall that will never come, and exits when the processes are killed.
+        let result = self.result.try_recv().map_err(|_| TerminalError::Mismatch)?;
+        self.thread.join().map_err(|_| io::Error::other("the tracing thread panicked"))?;
+
+        Ok(terminals::correct(terminals, &result?, freezer)?)
+    }
+}
+
+fn trace(mut setup: TerminalSetup, mut exits: PendingExits) -> Result<TerminalSetup, RestoreTraceError> {
+    let mut container_pids = BTreeMap::new();
+    loop {
+        let (pid, stop) = ptrace::await_any()?;
+
+        // Each process first stops with a trap.
+        if stop == StopReason::Trap {
+            container_pids.insert(pid, container_pid(pid)?);
+            // A terminal setup follows forks by itself, once init has created the terminals.
+            if setup.is_done() {
+                ptrace::follow_forks(pid)?;
+            }
+        }
+
+        let process = container_pids.get(&pid).copied().flatten().map_or(0, u32::cast_signed);
+        if stop == StopReason::Syscall
+            && let Some(call) = SyscallEntry::entered(pid)?
+        {
+            setup.on_syscall(process, &call)?;
+            exits.on_syscall(process, &call)?;
+        }
+        if setup.is_done() && exits.is_done() {
+            return Ok(setup);
+        }
+
+        let needs_stops = setup.needs_syscall_stops(process) || exits.needs_syscall_stops(process);
+        let how = if needs_stops { ResumeMode::UntilSyscall } else { ResumeMode::Continue };
+        let signal = if let StopReason::Signal(signal) = stop { signal } else { 0 };
+        ptrace::resume(pid, how, signal)?;
+    }
+}
+
+impl SyscallEntry {
+    /// Returns the syscall that a stopped process is entering, or `None` at a syscall exit.
+    fn entered(pid: i32) -> io::Result<Option<Self>> {
+        let registers = ptrace::registers(pid)?;
+        Ok((registers.rax.cast_signed() == -i64::from(libc::ENOSYS)).then_some(Self { pid, registers }))
+    }
+}

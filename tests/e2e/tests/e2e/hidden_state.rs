@@ -1,0 +1,71 @@
+//! State that CRIU loses or changes without an error. Each script sets up such state, and checks it
+//! after the migrations.
+
+use crate::TWO_NODES;
+use anyhow::{Result, ensure};
+use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::{manifest, wait};
+use std::time::Duration;
+
+const TASK: &str = "subject-0";
+
+/// `pause` reports a step to the test, and returns when the test resumes the script. A failed
+/// script doesn't exit, so that its error stays in the log.
+const PRELUDE: &str = "
+import ctypes, mmap, os, signal, socket, struct, sys, threading, time
+sys.excepthook = lambda *error: (sys.__excepthook__(*error), time.sleep(9999))
+libc = ctypes.CDLL(None, use_errno=True)
+def pause(step):
+    print('reached', step)
+    while not os.path.exists('/tmp/resume'): time.sleep(0.02)
+    os.remove('/tmp/resume')
+";
+
+/// Runs a script and `body`, then lets the script run to its end.
+fn with_script(name: &str, script: &str, body: fn(&Cluster) -> Result<()>) -> Result<()> {
+    with_cluster(name, TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        cluster.apply(&manifest::python("subject", &format!("{PRELUDE}{script}pause('end')")))?;
+        body(cluster)?;
+
+        resume(cluster)?;
+        wait_for_step(cluster, "end")?;
+        ensure!(cluster.task(TASK)?.restarts == 0, "the task has restarted");
+        Ok(())
+    })
+}
+
+fn wait_for_step(cluster: &Cluster, step: &str) -> Result<()> {
+    let line = format!("reached {step}");
+    let log = wait::until(&line, Duration::from_secs(60), || {
+        let log = cluster.ctl(&["logs", TASK])?;
+        Ok((log.contains(&line) || log.contains("Error")).then_some(log))
+    })?;
+
+    ensure!(!log.contains("Error"), "{log}");
+    Ok(())
+}
+
+fn resume(cluster: &Cluster) -> Result<()> {
+    cluster.ctl(&["exec", TASK, "--", "touch", "/tmp/resume"]).map(drop)
+}
+
+fn migrate_twice(cluster: &Cluster) -> Result<()> {
+    wait_for_step(cluster, "migratable")?;
+    for verify in ["state", "contents"] {
+        cluster.ctl(&["migrate", TASK, "--wait", "--verify", verify])?;
+    }
+
+    Ok(())
+}
+
+#[test]
+fn zombies_keep_their_exit_statuses() -> Result<()> {
+    with_script("statuses", include_str!("hidden_state/zombies.py"), |cluster| {
+        wait_for_step(cluster, "no terminal")?;
+        cluster.ctl(&["migrate", TASK, "--wait"])?;
+
+        resume(cluster)?;
+        migrate_twice(cluster)
+    })
+}
