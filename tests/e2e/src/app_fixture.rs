@@ -117,6 +117,7 @@ fn reference(image: &str) -> Result<&'static str> {
         "openjdk25" => "openjdk:25",
         "nodejs26" => "nodejs:26",
         "jupyter" => "jupyter:2",
+        "dask" => "dask:stable",
         "chromium" => "chromium:stable",
         "haproxy" => "haproxy:2",
         "debian" => "debian:13",

@@ -262,7 +262,12 @@ impl<W: Write> RoundSender<'_, W> {
     /// If the container is frozen, fails if the file changed while it was being sent.
     fn check_unchanged(&self, found: &SourceEntry<'_>) -> Result<(), TreeSendError> {
         let Some(file) = found.file.as_ref().filter(|_| !self.live) else { return Ok(()) };
-        let stat = fstat(file).map_err(|cause| read_error("stat", found.path, cause))?;
+        let mut stat = fstat(file).map_err(|cause| read_error("stat", found.path, cause))?;
+        // CRIU may have added a link, which the next round sends.
+        if ctime_of(&stat) != ctime_of(&found.stat) && has_new_link(file, &found.stat) {
+            stat.st_ctime = found.stat.st_ctime;
+            stat.st_ctime_nsec = found.stat.st_ctime_nsec;
+        }
         if FileStamp::of(&found.stat, true, 0).matches(&stat) {
             return Ok(());
         }
@@ -281,6 +286,12 @@ fn open_file(directory: &OwnedFd, name: &OsStr) -> Result<OwnedFd, Errno> {
         Ok(_) | Err(Errno::NXIO) => Ok(file),
         Err(cause) => Err(cause),
     }
+}
+
+fn has_new_link(file: &OwnedFd, before: &Stat) -> bool {
+    // link(2) sets the ctime before the link count. Seeking waits for the inode lock that it holds.
+    let _position = seek(file, SeekFrom::Data(0));
+    fstat(file).is_ok_and(|now| now.st_nlink > before.st_nlink)
 }
 
 /// Builds a file's metadata record for the file transfer stream from `stat`.

@@ -27,6 +27,8 @@ pub(crate) struct ProcDir {
 impl ProcDir {
     /// The placeholder that [`ProcDir::link`] returns for a deleted file.
     pub(crate) const DELETED: &str = "a deleted file";
+    /// The placeholder that [`ProcDir::mapped`] returns for a deleted name of a file with others.
+    pub(crate) const DELETED_LINK: &str = "a deleted hard link";
 
     /// Opens the `/proc` directory of a process or thread.
     pub(crate) fn of(pid: i32) -> io::Result<Self> {
@@ -70,9 +72,16 @@ impl ProcDir {
     /// of its path. The path may change in a restore, because CRIU maps all hard links of a file, such as the
     /// busybox applets, under one name.
     pub(crate) fn mapped(&self, name: &str) -> io::Result<String> {
-        let (path, stat) = (self.link(name)?, self.stat(name)?);
-        let has_others = stat.st_nlink > 1 && path != Self::DELETED;
-        Ok(if has_others { format!("a file of {} bytes with several names", stat.st_size) } else { path })
+        let path = self.link(name)?;
+        let stat = self.stat(name)?;
+
+        if path == Self::DELETED && stat.st_nlink > 0 {
+            Ok(Self::DELETED_LINK.to_owned())
+        } else if stat.st_nlink > 1 {
+            Ok(format!("a file of {} bytes with several names", stat.st_size))
+        } else {
+            Ok(path)
+        }
     }
 
     pub(crate) fn stat(&self, name: &str) -> io::Result<Stat> {

@@ -219,6 +219,7 @@ impl RestoreVerifier {
         };
         let is_unwanted = |difference: &Difference<'_>| {
             !difference.is_rounding()
+                && !difference.is_other_link()
                 && !is_closed(difference)
                 && !added_restrictions.iter().any(|one| difference.is_due_to(one))
         };

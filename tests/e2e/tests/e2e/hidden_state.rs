@@ -69,3 +69,8 @@ fn zombies_keep_their_exit_statuses() -> Result<()> {
         migrate_twice(cluster)
     })
 }
+
+#[test]
+fn multiprocessing_migrates_with_every_start_method() -> Result<()> {
+    with_script("pools", include_str!("hidden_state/pools.py"), migrate_twice)
+}

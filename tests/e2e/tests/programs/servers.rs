@@ -184,6 +184,32 @@ fn jupyter_in_mid_computation() -> Result<()> {
     })
 }
 
+/// Dask starts its workers with `multiprocessing`'s `spawn`, which uses named semaphores.
+#[test]
+fn dask_in_mid_computation() -> Result<()> {
+    let script = "dask scheduler --no-dashboard & \
+        exec dask worker 127.0.0.1:8786 --nworkers 2 --nthreads 1 --no-dashboard";
+    let command = &["sh", "-c", script];
+    let dask = AppSpec {
+        name: "dask",
+        image: "dask",
+        command,
+        memory: "1Gi",
+        client: "dask",
+        budget: "1s",
+        ..DEFAULT_APP
+    };
+
+    with_app(dask, |stage| {
+        let ip = stage.ip()?;
+        let wait = "import distributed, sys\ndistributed.Client(sys.argv[1] + ':8786').wait_for_workers(2)\n";
+        stage.run_until_ok(&python(wait, ip))?;
+
+        println!("{}", stage.migrate_under_load(&python(include_str!("served/futures.py"), ip))?);
+        Ok(())
+    })
+}
+
 /// Chromium keeps a dozen SQLite databases in its profile. It listens only on loopback, so `nc` forwards the port.
 #[test]
 fn chromium_with_a_running_page() -> Result<()> {

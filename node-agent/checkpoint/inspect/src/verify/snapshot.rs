@@ -14,7 +14,9 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 
 use super::Row;
+use crate::proc::ProcDir;
 use crate::validation::AddedRestriction;
+use checkpoint_process::vmas::VM_FLAG_NAMES;
 
 /// The names under which a thread's name and a file descriptor's symlink target are recorded.
 pub(super) const NAME: &str = "name";
@@ -155,6 +157,15 @@ impl Difference<'_> {
                 .is_some_and(|(was, is)| (0..TICK_US_MAX).contains(&(is - was)))
     }
 
+    /// Returns whether a file is only mapped under another name, of which one is deleted. CRIU uses
+    /// one name for all mappings of a file, and sem_open(3) maps a new file under a temporary one.
+    pub(super) fn is_other_link(&self) -> bool {
+        let Some(is) = self.is else { return false };
+
+        matches!(self.row, Row::Mappings | Row::Names)
+            && (names_deleted_link(self.was, is) || names_deleted_link(is, self.was))
+    }
+
     /// Returns whether this difference in a restored container is deliberate, because validation of the CRIU
     /// images added `restriction`.
     pub(super) fn is_due_to(&self, restriction: &AddedRestriction) -> bool {
@@ -193,6 +204,17 @@ pub(super) fn join_values<T: Display>(values: impl IntoIterator<Item = T>) -> St
     values.into_iter().map(|value| value.to_string()).collect::<Vec<_>>().join(" ")
 }
 
+/// Returns whether `named` equals `deleted`, but has a file name in place of the deleted hard link.
+fn names_deleted_link(deleted: &str, named: &str) -> bool {
+    let Some((before, after)) = deleted.split_once(ProcDir::DELETED_LINK) else { return false };
+    let Some(name) = named.strip_prefix(before).and_then(|rest| rest.strip_suffix(after)) else {
+        return false;
+    };
+
+    // A mapping's flags precede its name.
+    name.split_once(' ').is_none_or(|(first, _)| !VM_FLAG_NAMES.contains(&first))
+}
+
 fn pairs(lines: &str) -> impl Iterator<Item = (&str, &str)> {
     lines.lines().filter_map(|line| line.split_once('\t'))
 }
@@ -228,6 +250,13 @@ mod tests {
         let afterwards = [Some("1 0 0 0"), Some("1 0 9000 0"), Some("0 0 996000 0"), None];
         let is_rounding = |is| Difference { row, subject, name, was, is }.is_rounding();
         assert_eq!(afterwards.map(is_rounding), [true, false, false, false]);
+    }
+
+    #[test]
+    fn deleted_link_excuses_only_the_name() {
+        let others = ["4K rd sem+0", "8K rd sem+0", "4K rd wr sem+0", "4K rd sem+1000", "4K rd"];
+        let excused = others.map(|named| names_deleted_link("4K rd a deleted hard link+0", named));
+        assert_eq!(excused, [true, false, false, false, false]);
     }
 
     #[test]
