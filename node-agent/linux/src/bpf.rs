@@ -10,6 +10,7 @@ const MAP_UPDATE: libc::c_int = 2;
 const MAP_DELETE: libc::c_int = 3;
 const PROGRAM_LOAD: libc::c_int = 5;
 const PROGRAM_ATTACH: libc::c_int = 8;
+const PROGRAM_RUN: libc::c_int = 10;
 const TYPES_LOAD: libc::c_int = 18;
 const LINK_CREATE: libc::c_int = 28;
 const ITERATOR_CREATE: libc::c_int = 33;
@@ -18,6 +19,7 @@ const TYPE_DEVICE: u64 = 15;
 const TYPE_SOCKET_ADDRESS: u64 = 18;
 const TYPE_SOCKET_OPTIONS: u64 = 25;
 const TYPE_TRACING: u64 = 26;
+const TYPE_SYSCALL: u64 = 31;
 const ATTACH_DEVICE: u64 = 6;
 const ATTACH_GETSOCKOPT: u64 = 21;
 const ATTACH_ITERATOR: u64 = 28;
@@ -42,6 +44,8 @@ pub enum Kind {
     Hash,
     /// A hash map that evicts the least recently used entry when it is full.
     LruHash,
+    /// An array with separate values for each CPU.
+    PerCpuArray,
 }
 
 /// A BPF map shared between the agent and its BPF programs. Keys and values are arrays of `u32`.
@@ -54,10 +58,11 @@ pub struct Map {
 
 impl Map {
     pub fn new(kind: Kind, key_bytes: usize, value_bytes: usize, max_entries: u32) -> io::Result<Map> {
-        // BPF_MAP_TYPE_HASH with BPF_F_NO_PREALLOC, BPF_MAP_TYPE_LRU_HASH.
+        // BPF_MAP_TYPE_HASH with BPF_F_NO_PREALLOC, BPF_MAP_TYPE_LRU_HASH, BPF_MAP_TYPE_PERCPU_ARRAY.
         let (kind, flags) = match kind {
             Kind::Hash => (1, 1),
             Kind::LruHash => (9, 0),
+            Kind::PerCpuArray => (6, 0),
         };
         let attributes =
             [kind | (key_bytes as u64) << 32, value_bytes as u64 | u64::from(max_entries) << 32, flags];
@@ -116,6 +121,24 @@ pub fn insn(code: u8, to: u8, from: u8, offset: i16, value: i32) -> u64 {
 /// Loads a BPF iterator program. `iterator` is the BTF ID of the iterator to attach to.
 pub fn load(instructions: &[u64], iterator: u32) -> io::Result<OwnedFd> {
     load_for(instructions, (TYPE_TRACING, ATTACH_ITERATOR), iterator)
+}
+
+/// Loads a BPF program that is attached to nothing, and runs only through [`call`].
+pub fn load_callable(instructions: &[u64]) -> io::Result<OwnedFd> {
+    load_for(instructions, (TYPE_SYSCALL, 0), 0)
+}
+
+/// Runs a program from [`load_callable`], which reads and writes `context`.
+pub fn call(program: BorrowedFd<'_>, context: &mut [u64]) -> io::Result<()> {
+    // union bpf_attr: program and return value, ..., size of the context, context.
+    let address = context.as_mut_ptr().expose_provenance() as u64;
+    let mut attributes = [number(&program), 0, 0, 0, 0, size_of_val(context) as u64, address];
+    let size = size_of_val(&attributes);
+
+    // SAFETY: the kernel writes only to `attributes` and `context`, within the sizes passed.
+    let result = unsafe { libc::syscall(libc::SYS_bpf, PROGRAM_RUN, attributes.as_mut_ptr(), size) };
+    nix::errno::Errno::result(result)?;
+    Ok(())
 }
 
 /// Attaches a BPF program that intercepts getsockopt(2) on a cgroup's sockets for the lifetime of the cgroup.
@@ -179,6 +202,10 @@ fn load_for(instructions: &[u64], (kind, attachment): (u64, u64), id: u32) -> io
     attributes[0] = kind | (instructions.len() as u64) << 32;
     attributes[1] = pointer(instructions);
     attributes[2] = pointer(LICENSE.to_bytes_with_nul());
+    if kind == TYPE_SYSCALL {
+        const SLEEPABLE: u64 = 16;
+        attributes[5] = SLEEPABLE << 32;
+    }
     attributes[8] = attachment << 32;
     attributes[13] = u64::from(id) << 32;
     bpf_syscall_fd(PROGRAM_LOAD, &attributes)

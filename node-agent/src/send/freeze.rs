@@ -423,7 +423,10 @@ impl DumpThread {
         let packets = packets.as_ref();
         let (waiting, last) = std::thread::scope(|scope| {
             // Scan on the new thread, because the scan is CPU-bound. This thread mostly waits for the kernel.
-            let scanning = scope.spawn(move || memory.map(MemorySender::final_scan).transpose());
+            let scanning = scope.spawn(move || {
+                self.candidate.wait_for_aio()?;
+                memory.map(MemorySender::final_scan).transpose()
+            });
             let waiting = self.isolate_network(packets);
             let last = scanning.join().map_err(|_| anyhow!("worker thread panicked"))?;
             anyhow::Ok((waiting?, last?.unwrap_or_default()))

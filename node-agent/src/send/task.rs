@@ -11,7 +11,7 @@ use container_checkpoint::files::TreeSender;
 use container_checkpoint::preflight::{
     Blocker, PreflightError, PreflightReport, TargetRequirements, check_memory_limit, confirm_blockers,
     confirm_shared_locks, find_shared_locks, find_shared_open_file, have_unix_connection, inspect,
-    inspect_frozen, inspect_passively, quick_inspect, summarize,
+    inspect_frozen, inspect_passively, quick_inspect, summarize, wait_for_aio,
 };
 use container_checkpoint::{DumpSpec, Freezer, SharedNamespaces};
 use container_runtime::{Adopted, Container, MountBacking, ShimState};
@@ -254,6 +254,14 @@ impl DumpCandidate {
         }
 
         self.check_each(|spec| Ok(inspect_frozen(spec.init, &spec.freezer)?.into_iter().collect()))
+    }
+
+    /// Waits until the frozen containers' AIO requests have completed, and fails if they don't.
+    pub(super) fn wait_for_aio(&self) -> Result<()> {
+        self.check_each(|spec| {
+            let blocker = wait_for_aio(&spec.freezer).context("failed to check for AIO requests")?;
+            Ok(blocker.into_iter().collect())
+        })
     }
 
     fn check_each(&self, find_blockers: impl Fn(&DumpSpec) -> Result<Vec<Blocker>>) -> Result<()> {

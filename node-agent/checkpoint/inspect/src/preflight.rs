@@ -19,6 +19,7 @@ mod evaluate;
 pub mod facts;
 mod freeze_time;
 mod frozen;
+mod hidden;
 mod memory_limit;
 mod multi_container;
 mod report;
@@ -39,6 +40,7 @@ use diag::AcceptQueue;
 use facts::{ContainerFacts, ProcessFacts, SocketAccess};
 pub use freeze_time::ObjectCounts;
 pub use frozen::{inspect_frozen, inspect_seized};
+pub use hidden::wait_for_aio;
 pub use memory_limit::check_memory_limit;
 pub use multi_container::{find_shared_open_file, have_unix_connection};
 pub use report::{
@@ -173,6 +175,7 @@ fn report(facts: &ContainerFacts, mounts: &[PathBuf]) -> PreflightReport {
     blockers.extend(zombies::unrestorable(&zombies, living()));
     blockers.extend(zombies::in_chroot(facts.init.pid, || !zombies.is_empty()));
     blockers.extend(terminal_blockers(&facts.processes));
+    blockers.extend(facts.processes.iter().flat_map(hidden::blockers));
     let descriptors = facts.processes.iter().flat_map(|process| &process.descriptors);
     let mapped_bytes = sum(|process| process.memory.anon_shared_bytes);
     let unlinked = evaluate::unlinked_bytes(&facts.processes);
@@ -201,6 +204,7 @@ fn terminal_blockers(processes: &[ProcessFacts]) -> Vec<Blocker> {
 
 fn gather(init: i32, freezer: &Freezer, sockets: SocketAccess<'_>) -> Result<ContainerFacts, PreflightError> {
     let failed = |cause| PreflightError::Init { init, cause };
+    checkpoint_process::kernel::ensure_readable().map_err(failed)?;
     let pids = freezer.pids()?;
     let mut budget = facts::MemoryBudget::default();
     let first = facts::process(init, sockets, &mut budget).map_err(failed)?;

@@ -59,6 +59,16 @@ fn migrate_twice(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// Checks that a dry run names a blocker, and has the script remove it.
+fn expect_blocker(cluster: &Cluster, message: &str) -> Result<()> {
+    wait_for_step(cluster, "blocked")?;
+    let output = cluster.ctl_output(&["migrate", TASK, "--dry-run"], b"")?;
+    let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+    ensure!(text.contains(message), "{text}");
+
+    resume(cluster)
+}
+
 #[test]
 fn zombies_keep_their_exit_statuses() -> Result<()> {
     with_script("statuses", include_str!("hidden_state/zombies.py"), |cluster| {
@@ -73,4 +83,12 @@ fn zombies_keep_their_exit_statuses() -> Result<()> {
 #[test]
 fn multiprocessing_migrates_with_every_start_method() -> Result<()> {
     with_script("pools", include_str!("hidden_state/pools.py"), migrate_twice)
+}
+
+#[test]
+fn aio_requests_complete_or_block() -> Result<()> {
+    with_script("aio", include_str!("hidden_state/aio.py"), |cluster| {
+        expect_blocker(cluster, "is polling a descriptor through AIO")?;
+        migrate_twice(cluster)
+    })
 }

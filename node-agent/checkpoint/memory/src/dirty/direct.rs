@@ -12,8 +12,6 @@
 //!
 //! Most rechecked pages are unchanged, so they are compared with checksums of what was sent
 //! ([`super::page_checksums`]).
-//!
-//! Limitation: nothing waits for an aio request that is in flight when its process is frozen.
 
 use std::collections::VecDeque;
 use std::fs;

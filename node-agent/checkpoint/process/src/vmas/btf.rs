@@ -7,10 +7,16 @@ use std::sync::LazyLock;
 
 /// The kernel's structs and functions that Dray's BPF programs refer to. Only these are kept in memory, because
 /// the whole BTF data takes several megabytes.
-const STRUCTS: [&str; 8] = [
+const STRUCTS: [&str; 14] = [
+    "bpf_array",
     "bpf_iter_seq_task_common",
     "file",
+    "kioctx",
+    "kioctx_table",
+    "mm_struct",
     "path",
+    "percpu_ref",
+    "percpu_ref_data",
     "pt_regs",
     "signal_struct",
     "sigpending",

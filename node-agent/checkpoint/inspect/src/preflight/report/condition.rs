@@ -67,4 +67,12 @@ pub enum ProcessCondition {
         "has not received all data from a local TCP peer that has closed (fd {0}): have the application read the data or close the connection"
     )]
     ClosedSender(i32),
+    /// The process has submitted an `IOCB_CMD_POLL`, which CRIU would lose.
+    #[error(
+        "is polling a descriptor through AIO: have the application use epoll (for ScyllaDB and other Seastar applications: --reactor-backend=epoll)"
+    )]
+    AioPoll,
+    /// The frozen process's AIO requests didn't complete in time.
+    #[error("has AIO requests that did not complete during the freeze: try again when the disk is less busy")]
+    SlowAio,
 }

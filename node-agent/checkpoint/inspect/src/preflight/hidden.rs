@@ -1,0 +1,55 @@
+//! Finds blockers that only the kernel's own structs show.
+
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use super::facts::{self, ProcessFacts};
+use super::report::{Blocker, ProcessCondition};
+use checkpoint_process::freezer::Freezer;
+use checkpoint_process::kernel::{AioRequests, KernelThread};
+
+/// How long a container stays frozen for its AIO requests.
+const AIO_TIMEOUT: Duration = Duration::from_secs(2);
+const AIO_POLL_INTERVAL: Duration = Duration::from_micros(200);
+
+/// Waits until a frozen container has no AIO request in flight, or returns a blocker. CRIU would
+/// lose such a request. Call this before the last copy of memory and files, which requests change.
+pub fn wait_for_aio(freezer: &Freezer) -> io::Result<Option<Blocker>> {
+    let deadline = Instant::now() + AIO_TIMEOUT;
+    for pid in freezer.pids().map_err(io::Error::other)? {
+        if let Some(condition) = wait_for_requests(pid, deadline)? {
+            return Ok(Some(Blocker::Process { process: facts::name(pid), condition }));
+        }
+    }
+
+    Ok(None)
+}
+
+fn wait_for_requests(pid: i32, deadline: Instant) -> io::Result<Option<ProcessCondition>> {
+    while let Some(leader) = KernelThread::find(pid)? {
+        match leader.aio_requests()? {
+            AioRequests::None => break,
+            AioRequests::Polls => return Ok(Some(ProcessCondition::AioPoll)),
+            AioRequests::Transfers if Instant::now() > deadline => {
+                return Ok(Some(ProcessCondition::SlowAio));
+            }
+            AioRequests::Transfers => thread::sleep(AIO_POLL_INTERVAL),
+        }
+    }
+
+    Ok(None)
+}
+
+/// Inspects a running process. A read fails if the process frees a struct meanwhile. That is no
+/// blocker, because the same state is checked again during the freeze.
+pub(super) fn blockers(process: &ProcessFacts) -> Vec<Blocker> {
+    let Ok(Some(leader)) = KernelThread::find(process.pid) else { return Vec::new() };
+
+    let mut conditions = Vec::new();
+    if matches!(leader.aio_requests(), Ok(AioRequests::Polls)) {
+        conditions.push(ProcessCondition::AioPoll);
+    }
+
+    let blocker = |condition| Blocker::Process { process: process.name.clone(), condition };
+    conditions.into_iter().map(blocker).collect()
+}

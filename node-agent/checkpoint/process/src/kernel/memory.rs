@@ -1,0 +1,205 @@
+//! Reads kernel memory through BPF. A bad address causes an error, never a crash.
+
+use std::io::{self, Read};
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::OnceLock;
+
+use crate::vmas::btf::BtfTypes;
+use dray_linux::bpf::code::{ADD, CALL, EXIT, IF_EQUAL, LOAD, MAP, MOVE, SET, STORE};
+use dray_linux::bpf::{self, IteratorScope, Kind, Map, insn};
+
+pub(super) const POINTER_BYTES: u64 = 8;
+
+/// The register that points to the end of a BPF program's stack.
+const STACK: u8 = 10;
+
+/// An address in the kernel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Address(u64);
+
+pub(super) struct Programs {
+    read_word: OwnedFd,
+    list_tasks: OwnedFd,
+}
+
+impl Address {
+    pub(super) fn is_null(self) -> bool {
+        self.0 == 0
+    }
+
+    pub(super) fn plus(self, bytes: u64) -> Self {
+        Self(self.0.wrapping_add(bytes))
+    }
+
+    /// Returns the address of a member of the struct at this address.
+    pub(super) fn member(self, structure: &str, member: &str) -> io::Result<Self> {
+        Ok(self.plus(offset(structure, member)?.unsigned_abs().into()))
+    }
+
+    /// Reads a member that is a pointer.
+    pub(super) fn follow(self, structure: &str, member: &str) -> io::Result<Self> {
+        self.member(structure, member)?.read_pointer()
+    }
+
+    pub(super) fn read_pointer(self) -> io::Result<Self> {
+        self.read_u64().map(Self)
+    }
+
+    pub(super) fn read_u64(self) -> io::Result<u64> {
+        self.read().map(u64::from_ne_bytes)
+    }
+
+    pub(super) fn read_u32(self) -> io::Result<u32> {
+        self.read().map(u32::from_ne_bytes)
+    }
+
+    /// Reads an aligned value of up to eight bytes.
+    pub(super) fn read<const N: usize>(self) -> io::Result<[u8; N]> {
+        let within = self.0 % POINTER_BYTES;
+        let mut context = [self.0 - within, 0];
+        bpf::call(Programs::get()?.read_word.as_fd(), &mut context)?;
+
+        let [word, error] = context;
+        if error != 0 {
+            return Err(io::Error::other("failed to read a struct of the kernel"));
+        }
+
+        let bytes = (word >> (within * 8)).to_le_bytes();
+        Ok(std::array::from_fn(|index| bytes[index]))
+    }
+
+    /// Sums the per-CPU counter at this address.
+    pub(super) fn sum_per_cpu(self) -> io::Result<u64> {
+        static OFFSETS: OnceLock<Vec<u64>> = OnceLock::new();
+
+        let mut sum = 0_u64;
+        for offset in cached(&OFFSETS, per_cpu_offsets)? {
+            sum = sum.wrapping_add(self.plus(*offset).read_u64()?);
+        }
+
+        Ok(sum)
+    }
+}
+
+impl Programs {
+    pub(super) fn get() -> io::Result<&'static Self> {
+        static PROGRAMS: OnceLock<Programs> = OnceLock::new();
+
+        cached(&PROGRAMS, Self::load).map_err(|cause| {
+            io::Error::other(format!(
+                "failed to load a BPF program ({cause}): migration needs a kernel with \
+                 CONFIG_DEBUG_INFO_BTF, and without lockdown=confidentiality"
+            ))
+        })
+    }
+
+    fn load() -> io::Result<Self> {
+        let iterator = BtfTypes::of_kernel().and_then(|types| types.function("bpf_iter_task"));
+        let iterator = iterator.ok_or(io::ErrorKind::Unsupported)?;
+
+        Ok(Self {
+            read_word: bpf::load_callable(&read_word_program())?,
+            list_tasks: bpf::load(&list_tasks_program(), iterator)?,
+        })
+    }
+
+    /// Returns each thread's `task_struct`.
+    pub(super) fn tasks(&self, scope: IteratorScope) -> io::Result<Vec<Address>> {
+        let mut output = Vec::with_capacity(4096);
+        bpf::iterate(self.list_tasks.as_fd(), scope)?.read_to_end(&mut output)?;
+
+        let (words, _) = output.as_chunks();
+        Ok(words.iter().map(|word| Address(u64::from_ne_bytes(*word))).collect())
+    }
+}
+
+/// Computes a value once. A failure isn't kept, because it may be temporary.
+pub(super) fn cached<T>(cell: &OnceLock<T>, compute: fn() -> io::Result<T>) -> io::Result<&T> {
+    if let Some(value) = cell.get() {
+        return Ok(value);
+    }
+
+    let value = compute()?;
+    Ok(cell.get_or_init(|| value))
+}
+
+fn offset(structure: &str, member: &str) -> io::Result<i16> {
+    let offset = BtfTypes::of_kernel().and_then(|types| types.offset(structure, member));
+    offset.ok_or_else(|| io::Error::other(format!("unsupported kernel: its BTF lacks {structure}.{member}")))
+}
+
+/// Returns what each CPU adds to a per-CPU pointer. Few kernels list `__per_cpu_offset` among their
+/// symbols, so this compares the per-CPU pointer of a BPF map with the addresses of its values.
+fn per_cpu_offsets() -> io::Result<Vec<u64>> {
+    let map = Map::new(Kind::PerCpuArray, size_of::<u32>(), size_of::<u64>(), 1)?;
+    let map_fd = i32::try_from(map.raw_fd()).map_err(io::Error::other)?;
+    let program = bpf::load_callable(&locate_value_program(map_fd))?;
+
+    let mut offsets = Vec::new();
+    loop {
+        let mut context = [offsets.len() as u64, 0];
+        bpf::call(program.as_fd(), &mut context)?;
+
+        let [value, array] = context.map(Address);
+        if value.is_null() {
+            return Ok(offsets);
+        }
+        offsets.push(value.0.wrapping_sub(array.follow("bpf_array", "pptrs")?.0));
+    }
+}
+
+/// `context[1] = probe_read_kernel(&word, 8, context[0]); context[0] = word`
+fn read_word_program() -> Vec<u64> {
+    const PROBE_READ_KERNEL: i32 = 113;
+    vec![
+        insn(MOVE, 6, 1, 0, 0),
+        insn(MOVE, 1, STACK, 0, 0),
+        insn(ADD, 1, 0, 0, -8),
+        insn(SET, 2, 0, 0, 8),
+        insn(LOAD, 3, 6, 0, 0),
+        insn(CALL, 0, 0, 0, PROBE_READ_KERNEL),
+        insn(STORE, 6, 0, 8, 0),
+        insn(LOAD, 1, STACK, -8, 0),
+        insn(STORE, 6, 1, 0, 0),
+        insn(SET, 0, 0, 0, 0),
+        insn(EXIT, 0, 0, 0, 0),
+    ]
+}
+
+/// `context[1] = map; context[0] = map_lookup_percpu_elem(map, &zero, context[0])`
+fn locate_value_program(map_fd: i32) -> Vec<u64> {
+    const LOOKUP_PER_CPU: i32 = 195;
+    vec![
+        insn(MOVE, 6, 1, 0, 0),
+        insn(SET, 1, 0, 0, 0),
+        insn(STORE, STACK, 1, -8, 0),
+        insn(MAP, 1, 1, 0, map_fd),
+        0,
+        insn(STORE, 6, 1, 8, 0),
+        insn(MOVE, 2, STACK, 0, 0),
+        insn(ADD, 2, 0, 0, -8),
+        insn(LOAD, 3, 6, 0, 0),
+        insn(CALL, 0, 0, 0, LOOKUP_PER_CPU),
+        insn(STORE, 6, 0, 0, 0),
+        insn(SET, 0, 0, 0, 0),
+        insn(EXIT, 0, 0, 0, 0),
+    ]
+}
+
+/// `if (task) seq_write(meta->seq, {task})`
+fn list_tasks_program() -> Vec<u64> {
+    vec![
+        insn(MOVE, 6, 1, 0, 0),
+        insn(LOAD, 1, 6, 8, 0),
+        insn(IF_EQUAL, 1, 0, 7, 0),
+        insn(STORE, STACK, 1, -8, 0),
+        insn(LOAD, 1, 6, 0, 0),
+        insn(LOAD, 1, 1, 0, 0),
+        insn(MOVE, 2, STACK, 0, 0),
+        insn(ADD, 2, 0, 0, -8),
+        insn(SET, 3, 0, 0, 8),
+        insn(CALL, 0, 0, 0, bpf::SEQ_WRITE),
+        insn(SET, 0, 0, 0, 0),
+        insn(EXIT, 0, 0, 0, 0),
+    ]
+}
