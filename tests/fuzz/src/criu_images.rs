@@ -77,6 +77,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let id_map = |field| nested(field, &[numbers(&[(1, 0), (2, 5000), (3, 65536)])]);
     let filter = |program: &[u8]| nested(1, &[nested(1, &[program.into()]), numbers(&[(3, 0)])]);
     let manifest = DumpManifest::new([None; 3], [], Vec::new());
+    let vdso_mapping = nested(14, &[numbers(&[(1, 4096), (2, 4096 + 288), (7, 8)])]);
+    let code_mapping = nested(14, &[numbers(&[(1, 8192), (2, 12288)])]);
     let files = [
         image("inventory", &[[numbers(&[(1, 2), (4, 1), (11, 2)]), nested(3, &[namespaces(1)])].concat()]),
         image("pstree", &[numbers(&[(1, 1), (2, 0), (5, 1), (5, 2)])]),
@@ -85,7 +87,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         image("core-1", &[core(0)]),
         image("core-2", &[core(1)]),
         image("seccomp", &[[filter(FILTER), filter(b"another")].concat()]),
-        image("mm-1", &[nested(14, &[numbers(&[(1, 4096), (2, 4096 + 288), (7, 8)])])]),
+        image("mm-1", &[[vdso_mapping, code_mapping].concat()]),
         image("pagemap-1", &[numbers(&[(1, 1)]), numbers(&[(1, 4096), (4, 4), (5, 1)])]),
         [b"pages-1.img ", &vdso()[..]].concat(),
         image("mountpoints-2", &mounts()),
@@ -102,7 +104,8 @@ fn core(filter: u64) -> Vec<u8> {
     let limits = nested(8, &vec![nested(1, &[numbers(&[(2, 1024)])]); 8]);
     let credentials = nested(10, &[numbers(&[(1, 1000), (9, 1), (9, 0), (14, 7), (18, 1)])]);
     let thread = nested(5, &[credentials, numbers(&[(8, 9), (11, 2), (12, filter)])]);
-    [nested(3, &[numbers(&[(1, 1)]), limits]), thread].concat()
+    let registers = nested(2, &[nested(2, &[numbers(&[(17, 8192)])]), nested(3, &[])]);
+    [registers, nested(3, &[numbers(&[(1, 1)]), limits]), thread].concat()
 }
 
 fn mounts() -> Vec<Vec<u8>> {

@@ -9,6 +9,7 @@ pub mod sockets;
 pub mod sqlite;
 pub mod terminals;
 pub mod tracer;
+mod vdso;
 pub mod vfork;
 pub mod watches;
 mod zombies;

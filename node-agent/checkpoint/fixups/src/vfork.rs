@@ -1,4 +1,4 @@
-//! Freezes a container at a moment when none of its threads is in vfork(2).
+//! Freezes a container at a moment when none of its threads is in vfork(2) or in the vDSO.
 //!
 //! `posix_spawn`, and so most ways of spawning a process, shares the parent's memory with the child until the
 //! child calls execve(2). The parent blocks until then, and CRIU cannot stop a thread blocked that way. A
@@ -13,15 +13,16 @@ use std::time::{Duration, Instant};
 
 use procfs::process::{Process, Task};
 
+use crate::vdso::{self, VdsoThread};
 use checkpoint_criu::{HookRefusal, refusal};
 use checkpoint_memory::dirty::process::sharing_address_space;
 use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
 use checkpoint_process::sys::ptrace::{interrupt, seize};
 use checkpoint_process::traced::wait_untraced;
 
-/// How long to wait for vfork children to call execve(2) before a dump. After that, the container stays
-/// frozen even with a vfork(2) in progress.
-const EXEC_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long to wait for threads to leave vfork(2) and the vDSO. After that, the container stays
+/// frozen wherever they are.
+const SETTLE_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long the container is thawed at a time, so that pending vfork(2) calls can finish before a dump.
 const THAW_DURATION: Duration = Duration::from_millis(2);
 
@@ -29,36 +30,59 @@ const THAW_DURATION: Duration = Duration::from_millis(2);
 /// is never thawed.
 pub fn freeze(freezer: &Freezer) -> Result<(), HookRefusal> {
     let failed = |error: FreezerError| refusal(&error);
-    if freezer.is_frozen().map_err(failed)? || freeze_and_find_parents(freezer).map_err(failed)?.is_empty() {
+    if freezer.is_frozen().map_err(failed)? || freeze_and_inspect(freezer).map_err(failed)?.is_empty() {
         return Ok(());
     }
-    // The kernel detaches from the vfork parents when the tracer thread exits, even if this process is
+    // The kernel detaches from the threads when the tracer thread exits, even if this process is
     // killed.
-    let passed = thread::scope(|scope| scope.spawn(|| wait_for_vfork_children(freezer)).join());
+    let passed = thread::scope(|scope| scope.spawn(|| settle(freezer)).join());
     passed.unwrap_or_else(|panic| resume_unwind(panic)).map_err(failed)?;
     wait_untraced(freezer, FREEZE_TIMEOUT).map_err(|error| refusal(&error))
 }
 
-fn wait_for_vfork_children(freezer: &Freezer) -> Result<(), FreezerError> {
-    let started = Instant::now();
+fn settle(freezer: &Freezer) -> Result<(), FreezerError> {
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
     loop {
-        let parents = freeze_and_find_parents(freezer)?;
-        if parents.is_empty() || started.elapsed() > EXEC_TIMEOUT {
+        let unsettled = freeze_and_inspect(freezer)?;
+        if unsettled.is_empty() || Instant::now() > deadline {
             return Ok(());
         }
-        for parent in parents {
+
+        let UnsettledThreads { in_vfork, in_vdso } = unsettled;
+        for tid in in_vfork.iter().chain(in_vdso.iter().map(|thread| &thread.tid)) {
             // Fails for a thread that an earlier iteration already seized.
-            let _seized = seize(parent).and_then(|()| interrupt(parent));
+            let _seized = seize(*tid).and_then(|()| interrupt(*tid));
         }
+
         freezer.thaw()?;
-        thread::sleep(THAW_DURATION);
+        vdso::stop_outside(in_vdso, deadline);
+        if !in_vfork.is_empty() {
+            thread::sleep(THAW_DURATION);
+        }
     }
 }
 
-/// Freezes the container and returns the threads that are blocked in vfork(2).
-fn freeze_and_find_parents(freezer: &Freezer) -> Result<Vec<i32>, FreezerError> {
+fn freeze_and_inspect(freezer: &Freezer) -> Result<UnsettledThreads, FreezerError> {
     freezer.freeze(FREEZE_TIMEOUT)?;
-    Ok(pending_vforks(&sharing_address_space(&freezer.pids()?)).iter().map(|call| call.thread.tid).collect())
+    let pids = freezer.pids()?;
+
+    Ok(UnsettledThreads {
+        in_vfork: pending_vforks(&sharing_address_space(&pids)).iter().map(|call| call.thread.tid).collect(),
+        // Inspecting a process fails while it exits.
+        in_vdso: pids.iter().flat_map(|pid| vdso::threads_inside(*pid).unwrap_or_default()).collect(),
+    })
+}
+
+/// The frozen threads that must run a little further before a dump.
+struct UnsettledThreads {
+    in_vfork: Vec<i32>,
+    in_vdso: Vec<VdsoThread>,
+}
+
+impl UnsettledThreads {
+    fn is_empty(&self) -> bool {
+        self.in_vfork.is_empty() && self.in_vdso.is_empty()
+    }
 }
 
 /// A vfork(2) call that has not returned yet.

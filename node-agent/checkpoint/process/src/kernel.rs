@@ -7,6 +7,7 @@ mod aio;
 mod memory;
 
 use std::io;
+use std::ops::Range;
 
 pub use aio::AioRequests;
 use dray_linux::bpf::IteratorScope;
@@ -16,6 +17,8 @@ use memory::{Address, Programs};
 #[derive(Debug, Clone, Copy)]
 pub struct KernelThread {
     task: Address,
+    /// Where the thread continues in user space.
+    pub instruction_pointer: u64,
 }
 
 /// Loads the BPF programs. That is slow the first time, so call this before a container is frozen.
@@ -29,8 +32,30 @@ impl KernelThread {
         Ok(Self::list(IteratorScope::One(tid))?.pop())
     }
 
+    /// Lists the threads of a process, starting with the main thread.
+    pub fn all_of(pid: i32) -> io::Result<Vec<Self>> {
+        Self::list(IteratorScope::AllOf(pid))
+    }
+
+    /// Returns whether a signal has stopped the thread's process.
+    pub fn is_stopped(self) -> io::Result<bool> {
+        const SIGNAL_STOP_STOPPED: u32 = 1;
+
+        let signals = self.task.follow("task_struct", "signal")?;
+        Ok(signals.member("signal_struct", "flags")?.read_u32()? & SIGNAL_STOP_STOPPED != 0)
+    }
+
+    /// Returns the addresses of the process's vDSO, at less cost than `/proc/PID/maps`.
+    pub fn vdso(self) -> io::Result<Range<u64>> {
+        let context = self.task.follow("task_struct", "mm")?.member("mm_struct", "context")?;
+        let start = context.member("mm_context_t", "vdso")?.read_u64()?;
+        let size = context.follow("mm_context_t", "vdso_image")?.member("vdso_image", "size")?.read_u64()?;
+
+        Ok(start..start.saturating_add(size))
+    }
+
     fn list(scope: IteratorScope) -> io::Result<Vec<Self>> {
         let tasks = Programs::get()?.tasks(scope)?;
-        Ok(tasks.into_iter().map(|task| Self { task }).collect())
+        Ok(tasks.into_iter().map(|(task, instruction_pointer)| Self { task, instruction_pointer }).collect())
     }
 }

@@ -69,6 +69,14 @@ fn expect_blocker(cluster: &Cluster, message: &str) -> Result<()> {
     resume(cluster)
 }
 
+fn expect_rollback(cluster: &Cluster, message: &str) -> Result<()> {
+    let output = cluster.ctl_output(&["migrate", TASK, "--wait"], b"")?;
+    let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+    ensure!(!output.status.success() && text.contains(message), "{text}");
+
+    Ok(())
+}
+
 #[test]
 fn zombies_keep_their_exit_statuses() -> Result<()> {
     with_script("statuses", include_str!("hidden_state/zombies.py"), |cluster| {
@@ -89,6 +97,17 @@ fn multiprocessing_migrates_with_every_start_method() -> Result<()> {
 fn aio_requests_complete_or_block() -> Result<()> {
     with_script("aio", include_str!("hidden_state/aio.py"), |cluster| {
         expect_blocker(cluster, "is polling a descriptor through AIO")?;
+        migrate_twice(cluster)
+    })
+}
+
+#[test]
+fn no_thread_resumes_inside_another_vdso() -> Result<()> {
+    with_script("vdso", include_str!("hidden_state/vdso.py"), |cluster| {
+        wait_for_step(cluster, "stopped")?;
+        expect_rollback(cluster, "was frozen inside a vDSO")?;
+
+        resume(cluster)?;
         migrate_twice(cluster)
     })
 }

@@ -15,6 +15,8 @@ const TREE_THREADS: u32 = 5;
 
 const CORE_TASK: u32 = 3;
 const CORE_THREAD: u32 = 5;
+const REGISTERS_GENERAL: u32 = 2;
+const GENERAL_INSTRUCTION_POINTER: u32 = 17;
 
 /// The upper halves of the YMM registers, and the opmask and ZMM registers (`core-x86.proto`).
 const XSAVE_AVX: [u32; 1] = [2];
@@ -54,12 +56,13 @@ pub(super) struct DumpedProcess {
     pub(super) threads: Vec<DumpedThread>,
 }
 
-/// The seccomp state of a thread in the CRIU images.
+/// A thread in the CRIU images.
 #[derive(Clone, Copy)]
 pub(super) struct DumpedThread {
     pub(super) seccomp_mode: u32,
     /// Index of the thread's oldest seccomp filter in the filter list of CRIU's `seccomp.img`.
     pub(super) first_filter: u32,
+    pub(super) instruction_pointer: u64,
 }
 
 /// Validates and returns all processes in the CRIU images. The first is the ancestor of all others.
@@ -103,6 +106,8 @@ fn validate_thread(
         check_task(&task, security, pid)?;
     }
     check_registers(&core, pid)?;
+    let instruction_pointer =
+        core.message(CORE_REGISTERS)?.message(REGISTERS_GENERAL)?.long(GENERAL_INSTRUCTION_POINTER)?;
     let thread = core.message(CORE_THREAD)?;
     let (seccomp_mode, first_filter) =
         (thread.number(THREAD_SECCOMP_MODE)?, thread.number(THREAD_SECCOMP_FILTER)?);
@@ -114,7 +119,7 @@ fn validate_thread(
         "process {pid} uses rseq, which needs `securityContext.allowRseq`"
     );
     check_credentials(&thread.message(THREAD_CREDENTIALS)?, security, pid)?;
-    Ok(Some(DumpedThread { seccomp_mode, first_filter }))
+    Ok(Some(DumpedThread { seccomp_mode, first_filter, instruction_pointer }))
 }
 
 /// Rejects a thread with values in registers that this CPU lacks. CRIU would drop them, and the program, which has

@@ -125,6 +125,7 @@ mod tests {
         let thread = |(flags, first_filter): (&Option<u32>, u32)| DumpedThread {
             seccomp_mode: flags.map_or(0, |_| 2),
             first_filter,
+            instruction_pointer: 0,
         };
         let (filters, is_unused) = (threads.iter().map(filter).collect(), vec![true; threads.len()]);
         let process = DumpedProcess { pid: 1, threads: threads.iter().zip(0..).map(thread).collect() };

@@ -3,7 +3,10 @@
 //! If the dumped vDSO differs from this kernel's, CRIU writes a jump instruction at the address of each of
 //! its symbols. A forged symbol could point into CRIU's restorer code, which runs in the process with all
 //! capabilities and no seccomp filter.
+//!
+//! Only those entry points work afterwards, so no thread may be in the middle of such a vDSO.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
@@ -31,15 +34,34 @@ const JUMP_BYTES: usize = 16;
 
 pub(super) fn check(images: &ImageDir<'_>, process: &DumpedProcess) -> Result<(), ImageValidationError> {
     let pid = process.pid;
+    let mut stranded: BTreeSet<u64> =
+        process.threads.iter().map(|thread| thread.instruction_pointer).collect();
+
     for mapping in images.read(&format!("mm-{pid}"))?.first()?.messages(MAPPINGS) {
         let mapping = mapping?;
+        let start = mapping.long(MAPPING_START)?;
+        let end = mapping.long(MAPPING_END)?;
+        let positions: Vec<u64> = stranded.range(start..end.max(start)).copied().collect();
+
         if mapping.number(MAPPING_STATUS)? & IS_VDSO != 0 {
-            let start = mapping.long(MAPPING_START)?;
-            let vdso = read(images, pid, start, mapping.long(MAPPING_END)?.wrapping_sub(start))?;
-            let is_harmless = |vdso: Vec<u8>| symbols_in_bounds(&vdso) == Some(true) || is_host_vdso(&vdso);
-            require!(vdso.is_some_and(is_harmless), "process {pid} has a modified vDSO");
+            let vdso = read(images, pid, start, end.wrapping_sub(start))?;
+            let is_harmless = |vdso: &[u8]| symbols_in_bounds(vdso) == Some(true) || is_host_vdso(vdso);
+            require!(vdso.as_deref().is_some_and(is_harmless), "process {pid} has a modified vDSO");
+            if positions.is_empty() || !vdso.as_deref().is_some_and(is_host_vdso) {
+                continue;
+            }
+        }
+
+        for position in positions {
+            stranded.remove(&position);
         }
     }
+
+    // A thread outside of all mappings is in the vDSO of an earlier restore, which CRIU omits.
+    require!(
+        stranded.is_empty(),
+        "process {pid} was frozen inside a vDSO that this kernel lacks: try again, after SIGCONT if it is stopped"
+    );
     Ok(())
 }
 

@@ -121,7 +121,7 @@ pub(crate) fn rseq(tid: i32) -> io::Result<Option<u64>> {
 
 /// Returns the stop reason if the tracee has stopped, without blocking. Never reaps a process, not even our
 /// own child.
-pub(crate) fn poll_stop(tid: i32) -> io::Result<Option<StopReason>> {
+pub fn poll_stop(tid: i32) -> io::Result<Option<StopReason>> {
     let found = wait(tid, libc::WSTOPPED | libc::WNOHANG)?;
     // SAFETY: `found` was filled in by waitid or is still zero, so the union holds the fields of a child
     // state change.

@@ -7,12 +7,13 @@ use std::sync::LazyLock;
 
 /// The kernel's structs and functions that Dray's BPF programs refer to. Only these are kept in memory, because
 /// the whole BTF data takes several megabytes.
-const STRUCTS: [&str; 14] = [
+const STRUCTS: [&str; 16] = [
     "bpf_array",
     "bpf_iter_seq_task_common",
     "file",
     "kioctx",
     "kioctx_table",
+    "mm_context_t",
     "mm_struct",
     "path",
     "percpu_ref",
@@ -21,6 +22,7 @@ const STRUCTS: [&str; 14] = [
     "signal_struct",
     "sigpending",
     "task_struct",
+    "vdso_image",
     "vm_area_struct",
 ];
 const FUNCTIONS: [&str; 2] = ["bpf_iter_task", "bpf_iter_task_vma"];
@@ -29,6 +31,7 @@ const FUNCTIONS: [&str; 2] = ["bpf_iter_task", "bpf_iter_task_vma"];
 mod kind {
     pub(super) const STRUCT: u32 = 4;
     pub(super) const UNION: u32 = 5;
+    pub(super) const TYPEDEF: u32 = 8;
     pub(super) const FUNCTION: u32 = 12;
 }
 
@@ -81,6 +84,10 @@ impl BtfTypes {
             match kind_of(word(btf.types, at + 4)?) {
                 kind::STRUCT if let Some(name) = btf.name_among(at, structs) => {
                     found.structs.entry(name).or_insert(btf.members(at)?);
+                }
+                kind::TYPEDEF if let Some(name) = btf.name_among(at, structs) => {
+                    let unnamed = *btf.offsets.get(word(btf.types, at + 8)?)?;
+                    found.structs.entry(name).or_insert(btf.members(unnamed)?);
                 }
                 kind::FUNCTION if let Some(name) = btf.name_among(at, functions) => {
                     found.functions.entry(name).or_insert(id);
