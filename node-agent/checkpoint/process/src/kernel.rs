@@ -4,6 +4,7 @@
 //! result is exact only for a frozen process. A kernel that lacks a member causes an error.
 
 mod aio;
+mod files;
 mod memory;
 
 use std::io;
@@ -30,6 +31,11 @@ impl KernelThread {
     /// Finds a thread by its host ID. Returns `None` if it has exited.
     pub fn find(tid: i32) -> io::Result<Option<Self>> {
         Ok(Self::list(IteratorScope::One(tid))?.pop())
+    }
+
+    /// Finds a thread that must exist, by its host ID.
+    pub fn get(tid: i32) -> io::Result<Self> {
+        Self::find(tid)?.ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))
     }
 
     /// Lists the threads of a process, starting with the main thread.

@@ -111,3 +111,11 @@ fn no_thread_resumes_inside_another_vdso() -> Result<()> {
         migrate_twice(cluster)
     })
 }
+
+#[test]
+fn unix_datagrams_are_never_lost() -> Result<()> {
+    with_script("datagrams", include_str!("hidden_state/datagrams.py"), |cluster| {
+        expect_blocker(cluster, "has an unread empty datagram")?;
+        migrate_twice(cluster)
+    })
+}

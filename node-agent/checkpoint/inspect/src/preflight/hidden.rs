@@ -50,6 +50,13 @@ pub(super) fn blockers(process: &ProcessFacts) -> Vec<Blocker> {
         conditions.push(ProcessCondition::AioPoll);
     }
 
+    for descriptor in &process.descriptors {
+        let is_unix = descriptor.socket.is_some_and(|socket| socket.family == libc::AF_UNIX);
+        if is_unix && leader.has_empty_datagram(descriptor.fd).unwrap_or(false) {
+            conditions.push(ProcessCondition::EmptyDatagram(descriptor.fd));
+        }
+    }
+
     let blocker = |condition| Blocker::Process { process: process.name.clone(), condition };
     conditions.into_iter().map(blocker).collect()
 }

@@ -298,6 +298,7 @@ impl Blocker {
             Self::Process { condition: SharedMemory | QueuedSignals(_) | ZombiesInChroot, .. }
             | Self::Descriptor { object: UnsupportedObject::UnreadNetlink, .. }
             | Self::Process { condition: ProcessCondition::AioPoll, .. }
+            | Self::Process { condition: ProcessCondition::EmptyDatagram(_), .. }
             | Self::NotAccepted { .. }
             | Self::Entered { .. } => Some(TRANSIENT_BLOCKER_TIMEOUT),
             Self::OverLimit { may_pass: true, .. } => Some(FORK_TIMEOUT),

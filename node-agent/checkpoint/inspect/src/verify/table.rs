@@ -50,7 +50,7 @@ compared! {
     Events "events" Criu "What epoll, inotify and signalfd watch for; the count of an eventfd"
     UnreadEvents "inotify events" Dray "Unread inotify events are replaced by one `IN_Q_OVERFLOW`, which tells the application to rescan"
     Sockets "sockets" Both "Socket type, addresses, the file of a Unix socket (even if renamed or linked), the peer, the backlog of a listener"
-    Queues "queues" Both "The amount of data queued in pipes, Unix sockets and external TCP connections; end-of-file state; urgent data, which is never migrated. A pending error on a TCP connection becomes `ECONNRESET`"
+    Queues "queues" Both "The amount of data queued in pipes, Unix sockets and external TCP connections; the number of Unix datagrams; end-of-file state; urgent data, which is never migrated. A pending error on a TCP connection becomes `ECONNRESET`"
     SocketOptions "socket options" Both "About a hundred socket, IP, IPv6, TCP, UDP and netlink options, including congestion control"
     Multicast "multicast groups" Dray "The multicast memberships of each socket, with their source filters"
     Peers "peer credentials" Dray "`SO_PEERCRED` of Unix connections, and the credentials that a listener reports to future clients"

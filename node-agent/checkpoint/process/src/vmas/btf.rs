@@ -7,10 +7,12 @@ use std::sync::LazyLock;
 
 /// The kernel's structs and functions that Dray's BPF programs refer to. Only these are kept in memory, because
 /// the whole BTF data takes several megabytes.
-const STRUCTS: [&str; 16] = [
+const STRUCTS: [&str; 23] = [
     "bpf_array",
     "bpf_iter_seq_task_common",
+    "fdtable",
     "file",
+    "files_struct",
     "kioctx",
     "kioctx_table",
     "mm_context_t",
@@ -21,6 +23,11 @@ const STRUCTS: [&str; 16] = [
     "pt_regs",
     "signal_struct",
     "sigpending",
+    "sk_buff",
+    "sk_buff_head",
+    "sock",
+    "sock_common",
+    "socket",
     "task_struct",
     "vdso_image",
     "vm_area_struct",

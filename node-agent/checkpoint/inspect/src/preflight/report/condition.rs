@@ -75,4 +75,7 @@ pub enum ProcessCondition {
     /// The frozen process's AIO requests didn't complete in time.
     #[error("has AIO requests that did not complete during the freeze: try again when the disk is less busy")]
     SlowAio,
+    /// CRIU takes an empty datagram in this Unix socket for the end of the queue.
+    #[error("has an unread empty datagram in a Unix socket (fd {0}): have the application read it")]
+    EmptyDatagram(i32),
 }

@@ -15,6 +15,7 @@ use crate::verify::options::{self, Socket};
 use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
 use crate::verify::{Row, multicast, peers, socket_files};
 use checkpoint_fixups::sockets::is_within_task;
+use checkpoint_process::kernel::KernelThread;
 use checkpoint_process::sys::{socket, unacknowledged_bytes};
 
 const KIND: &str = "family, type and protocol";
@@ -98,6 +99,11 @@ fn record_unix(
     }
     // Poll as well, because an empty datagram has no bytes to count.
     record_events(socket, &[INPUT], subject, into)?;
+    if socket.kind != libc::SOCK_STREAM && into.value(Row::Queues, subject, INPUT.1).is_some() {
+        let holder = KernelThread::get(context.container.pid_of(subject)?)?;
+        let count = holder.unread_datagrams(object.holder.fd)?;
+        into.record(Row::Queues, subject, "the number of unread datagrams", count);
+    }
     record_unread(socket, subject, into)
 }
 
