@@ -24,6 +24,7 @@ mod options;
 mod peers;
 mod reapply;
 mod root;
+mod semaphores;
 mod snapshot;
 mod socket_files;
 mod table;
@@ -165,6 +166,7 @@ impl SnapshotLoader {
         if verify != VerifyMode::WithoutCarrying {
             socket_files::restore_paths(&expected, &container).map_err(VerifyError::Reapply)?;
             fifos::reopen(&expected, &container);
+            semaphores::restore(&expected, &container).map_err(VerifyError::Reapply)?;
             reapply::restore_personalities(&expected, &container).map_err(VerifyError::Reapply)?;
             peers::restore_listener_credentials(&expected, &container).map_err(VerifyError::Reapply)?;
         }

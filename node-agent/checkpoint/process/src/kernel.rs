@@ -6,6 +6,7 @@
 mod aio;
 mod files;
 mod memory;
+mod semaphores;
 
 use std::io;
 use std::ops::Range;
@@ -13,6 +14,7 @@ use std::ops::Range;
 pub use aio::AioRequests;
 use dray_linux::bpf::IteratorScope;
 use memory::{Address, Programs};
+pub use semaphores::{SemaphoreAdjustment, UndoList};
 
 /// A thread's `task_struct`.
 #[derive(Debug, Clone, Copy)]

@@ -119,3 +119,8 @@ fn unix_datagrams_are_never_lost() -> Result<()> {
         migrate_twice(cluster)
     })
 }
+
+#[test]
+fn semaphore_operations_are_undone_at_exit() -> Result<()> {
+    with_script("sem-undo", include_str!("hidden_state/semaphores.py"), migrate_twice)
+}

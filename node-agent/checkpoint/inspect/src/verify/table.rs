@@ -46,7 +46,7 @@ compared! {
     Mappings "mappings" Criu "Addresses, protection, file and offset of memory mappings; flags set by `mlock` and `madvise`"
     Descriptors "descriptors" Criu "The target, flags and offset of each file descriptor; size and seals of deleted files and memfds"
     Owners "ownership" Both "Owner and mode of sockets, pipes and deleted files"
-    Locks "locks" Both "POSIX locks, open file description locks, `flock`, leases"
+    Locks "locks" Both "POSIX locks, open file description locks, `flock`, leases; the `SEM_UNDO` adjustments of System V semaphores"
     Events "events" Criu "What epoll, inotify and signalfd watch for; the count of an eventfd"
     UnreadEvents "inotify events" Dray "Unread inotify events are replaced by one `IN_Q_OVERFLOW`, which tells the application to rescan"
     Sockets "sockets" Both "Socket type, addresses, the file of a Unix socket (even if renamed or linked), the peer, the backlog of a listener"

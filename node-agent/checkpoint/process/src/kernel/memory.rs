@@ -125,7 +125,7 @@ pub(super) fn cached<T>(cell: &OnceLock<T>, compute: fn() -> io::Result<T>) -> i
     Ok(cell.get_or_init(|| value))
 }
 
-fn offset(structure: &str, member: &str) -> io::Result<i16> {
+pub(super) fn offset(structure: &str, member: &str) -> io::Result<i16> {
     let offset = BtfTypes::of_kernel().and_then(|types| types.offset(structure, member));
     offset.ok_or_else(|| io::Error::other(format!("unsupported kernel: its BTF lacks {structure}.{member}")))
 }

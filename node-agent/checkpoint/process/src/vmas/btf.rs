@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 /// The kernel's structs and functions that Dray's BPF programs refer to. Only these are kept in memory, because
 /// the whole BTF data takes several megabytes.
-const STRUCTS: [&str; 23] = [
+const STRUCTS: [&str; 26] = [
     "bpf_array",
     "bpf_iter_seq_task_common",
     "fdtable",
@@ -21,6 +21,8 @@ const STRUCTS: [&str; 23] = [
     "percpu_ref",
     "percpu_ref_data",
     "pt_regs",
+    "sem_undo",
+    "sem_undo_list",
     "signal_struct",
     "sigpending",
     "sk_buff",
@@ -28,6 +30,7 @@ const STRUCTS: [&str; 23] = [
     "sock",
     "sock_common",
     "socket",
+    "sysv_sem",
     "task_struct",
     "vdso_image",
     "vm_area_struct",

@@ -9,8 +9,8 @@ use rustix::fs::{Dir, FileType, Mode, OFlags, ResolveFlags, open, openat2, readl
 
 use crate::proc::mountinfo;
 use crate::verify::container::Container;
-use crate::verify::ipc;
 use crate::verify::snapshot::{Snapshot, join_values};
+use crate::verify::{ipc, semaphores};
 
 /// The mount options that restrict an application.
 const MOUNT_FLAGS: [&str; 5] = ["ro", "rw", "nosuid", "nodev", "noexec"];
@@ -34,6 +34,7 @@ pub(super) fn enter_and_inspect(container: &Container) -> io::Result<Snapshot> {
     let host = nix::unistd::gethostname()?;
     seen.record_namespace("the host name", host.as_encoded_bytes().escape_ascii());
     ipc::record(&mut seen)?;
+    semaphores::record(container, &mut seen)?;
     Ok(seen)
 }
 
