@@ -29,6 +29,7 @@ mod snapshot;
 mod socket_files;
 mod table;
 mod timers;
+mod tmpfiles;
 
 pub use crate::spec::VerifyMode;
 
@@ -166,6 +167,7 @@ impl SnapshotLoader {
         if verify != VerifyMode::WithoutCarrying {
             socket_files::restore_paths(&expected, &container).map_err(VerifyError::Reapply)?;
             fifos::reopen(&expected, &container);
+            tmpfiles::restore(&expected, &container).map_err(VerifyError::Reapply)?;
             semaphores::restore(&expected, &container).map_err(VerifyError::Reapply)?;
             reapply::restore_personalities(&expected, &container).map_err(VerifyError::Reapply)?;
             peers::restore_listener_credentials(&expected, &container).map_err(VerifyError::Reapply)?;

@@ -127,12 +127,13 @@ impl<'a> RestoreRun<'a> {
             }
             CriuEvent::PostRestore => {
                 self.inputs.cgroups.populate(&self.freezer()?).map_err(|error| refusal(&error))?;
-                self.reacquire_locks()?;
                 std::mem::take(&mut self.inputs.seals)
                     .add()
                     .context("seal a memfd")
                     .map_err(|error| refusal(&error))?;
                 self.load_expected()?;
+                // Comes second, because replacing a descriptor releases its locks.
+                self.reacquire_locks()?;
                 let post_restore_time = self.lap();
                 self.phases.restore += post_restore_time;
                 let result = (self.hook)(notification);

@@ -124,3 +124,16 @@ fn unix_datagrams_are_never_lost() -> Result<()> {
 fn semaphore_operations_are_undone_at_exit() -> Result<()> {
     with_script("sem-undo", include_str!("hidden_state/semaphores.py"), migrate_twice)
 }
+
+#[test]
+fn tmpfiles_can_still_be_linked() -> Result<()> {
+    with_script("tmpfiles", include_str!("hidden_state/tmpfiles.py"), |cluster| {
+        expect_blocker(cluster, "has an O_TMPFILE that is mapped")?;
+
+        wait_for_step(cluster, "opened twice")?;
+        expect_rollback(cluster, "linking the O_TMPFILE was possible")?;
+
+        resume(cluster)?;
+        migrate_twice(cluster)
+    })
+}

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use super::facts::{self, ProcessFacts};
+use super::facts::{self, Descriptor, ProcessFacts};
 use super::report::{Blocker, ProcessCondition};
 use checkpoint_process::freezer::Freezer;
 use checkpoint_process::kernel::{AioRequests, KernelThread};
@@ -11,6 +11,8 @@ use checkpoint_process::kernel::{AioRequests, KernelThread};
 /// How long a container stays frozen for its AIO requests.
 const AIO_TIMEOUT: Duration = Duration::from_secs(2);
 const AIO_POLL_INTERVAL: Duration = Duration::from_micros(200);
+/// The size limit for a linkable `O_TMPFILE`, which the target copies during the freeze.
+const TMPFILE_BYTES_MAX: u64 = 256 << 20;
 
 /// Waits until a frozen container has no AIO request in flight, or returns a blocker. CRIU would
 /// lose such a request. Call this before the last copy of memory and files, which requests change.
@@ -55,8 +57,18 @@ pub(super) fn blockers(process: &ProcessFacts) -> Vec<Blocker> {
         if is_unix && leader.has_empty_datagram(descriptor.fd).unwrap_or(false) {
             conditions.push(ProcessCondition::EmptyDatagram(descriptor.fd));
         }
+        if is_irreplaceable(descriptor, process) && leader.is_linkable(descriptor.fd).unwrap_or(false) {
+            conditions.push(ProcessCondition::LinkableFile(descriptor.fd));
+        }
     }
 
     let blocker = |condition| Blocker::Process { process: process.name.clone(), condition };
     conditions.into_iter().map(blocker).collect()
+}
+
+/// Returns whether a descriptor has a deleted file that the target couldn't replace with a copy.
+fn is_irreplaceable(descriptor: &Descriptor, process: &ProcessFacts) -> bool {
+    let Some(bytes) = descriptor.deleted_bytes else { return false };
+
+    bytes > TMPFILE_BYTES_MAX || process.mappings.iter().any(|mapping| mapping.link == descriptor.link)
 }

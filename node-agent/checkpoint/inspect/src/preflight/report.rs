@@ -299,6 +299,7 @@ impl Blocker {
             | Self::Descriptor { object: UnsupportedObject::UnreadNetlink, .. }
             | Self::Process { condition: ProcessCondition::AioPoll, .. }
             | Self::Process { condition: ProcessCondition::EmptyDatagram(_), .. }
+            | Self::Process { condition: ProcessCondition::LinkableFile(_), .. }
             | Self::NotAccepted { .. }
             | Self::Entered { .. } => Some(TRANSIENT_BLOCKER_TIMEOUT),
             Self::OverLimit { may_pass: true, .. } => Some(FORK_TIMEOUT),

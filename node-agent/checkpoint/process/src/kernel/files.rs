@@ -1,9 +1,13 @@
 //! Inspects the kernel objects behind a thread's file descriptors.
 
 use std::io;
+use std::os::fd::AsRawFd;
+use std::sync::OnceLock;
+
+use rustix::fs::{Mode, OFlags, open};
 
 use super::KernelThread;
-use super::memory::{Address, POINTER_BYTES};
+use super::memory::{Address, POINTER_BYTES, cached};
 
 /// How many datagrams of a socket are searched for an empty one.
 const SEARCHED_DATAGRAMS_MAX: usize = 1024;
@@ -41,6 +45,17 @@ impl KernelThread {
         Ok(false)
     }
 
+    /// Returns whether linkat(2) can name a file that has no name: the file was created with
+    /// `O_TMPFILE` and without `O_EXCL`, and has never been linked.
+    pub fn is_linkable(self, fd: i32) -> io::Result<bool> {
+        static FLAG: OnceLock<u32> = OnceLock::new();
+        Ok(self.inode_state(fd)? & cached(&FLAG, linkable_flag)? != 0)
+    }
+
+    fn inode_state(self, fd: i32) -> io::Result<u32> {
+        self.file(fd)?.follow("file", "f_inode")?.member("inode", "i_state")?.read_u32()
+    }
+
     fn socket(self, fd: i32) -> io::Result<Address> {
         self.file(fd)?.follow("file", "private_data")?.follow("socket", "sk")
     }
@@ -50,4 +65,19 @@ impl KernelThread {
         let table = self.task.follow("task_struct", "files")?.follow("files_struct", "fdt")?;
         table.follow("fdtable", "fd")?.plus(u64::from(fd.cast_unsigned()) * POINTER_BYTES).read_pointer()
     }
+}
+
+/// Finds `I_LINKABLE`, whose value depends on the kernel's version, by comparing two new files.
+fn linkable_flag() -> io::Result<u32> {
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+    let linkable = open("/dev/shm", flags, Mode::empty())?;
+    let unlinkable = open("/dev/shm", flags | OFlags::EXCL, Mode::empty())?;
+
+    let own = KernelThread::get(std::process::id().cast_signed())?;
+    let flag = own.inode_state(linkable.as_raw_fd())? & !own.inode_state(unlinkable.as_raw_fd())?;
+    if !flag.is_power_of_two() {
+        return Err(io::Error::other("unsupported kernel: failed to find its I_LINKABLE flag"));
+    }
+
+    Ok(flag)
 }

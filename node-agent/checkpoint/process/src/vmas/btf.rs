@@ -7,12 +7,13 @@ use std::sync::LazyLock;
 
 /// The kernel's structs and functions that Dray's BPF programs refer to. Only these are kept in memory, because
 /// the whole BTF data takes several megabytes.
-const STRUCTS: [&str; 26] = [
+const STRUCTS: [&str; 27] = [
     "bpf_array",
     "bpf_iter_seq_task_common",
     "fdtable",
     "file",
     "files_struct",
+    "inode",
     "kioctx",
     "kioctx_table",
     "mm_context_t",

@@ -78,4 +78,9 @@ pub enum ProcessCondition {
     /// CRIU takes an empty datagram in this Unix socket for the end of the queue.
     #[error("has an unread empty datagram in a Unix socket (fd {0}): have the application read it")]
     EmptyDatagram(i32),
+    /// The file with this descriptor number could no longer be given a name after a restore.
+    #[error(
+        "has an O_TMPFILE that is mapped or larger than 256 MiB (fd {0}): have the application link or close the file, or create it with O_EXCL"
+    )]
+    LinkableFile(i32),
 }

@@ -5,9 +5,9 @@ use std::io;
 
 use super::objects::{OpenObject, ProcessFd};
 use crate::proc::ProcDir;
-use crate::verify::Row;
 use crate::verify::container::Process;
 use crate::verify::snapshot::{FactSubject, OBJECT, Snapshot};
+use crate::verify::{Row, tmpfiles};
 use checkpoint_fixups::locks::LockEntry;
 
 /// The open(2) flags that remain meaningful after a file is opened.
@@ -55,6 +55,9 @@ pub(super) fn record(
         } else {
             PERSISTENT_FLAGS
         };
+        if link == ProcDir::DELETED {
+            tmpfiles::record(process, fd, into)?;
+        }
         let info = infos.read(&name)?;
         if record_fdinfo(holder.subject(), &info, lasting, into) & libc::O_PATH == 0 {
             objects.extend(OpenObject::of(holder, &link, &info, links.stat(&name)?));
@@ -88,6 +91,7 @@ fn record_fdinfo(subject: FactSubject, info: &str, lasting: i32, into: &mut Snap
             "eventfd-count" | "sigmask" => into.record(Row::Events, subject, name, value),
             // Older kernels don't report this field, so record it only when it is set.
             "eventfd-semaphore" if value != "0" => into.record(Row::Events, subject, name, value),
+            "scm_fds" if value != "0" => into.record(Row::Queues, subject, tmpfiles::IN_FLIGHT, value),
             "tfd" => record_epoll(subject, value, into),
             "inotify wd" => record_inotify(subject, value, into),
             "clockid" | "it_interval" => into.record(Row::Timers, subject, name, value),
