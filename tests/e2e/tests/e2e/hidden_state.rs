@@ -137,3 +137,18 @@ fn tmpfiles_can_still_be_linked() -> Result<()> {
         migrate_twice(cluster)
     })
 }
+
+#[test]
+fn tcp_md5_keys_block() -> Result<()> {
+    const SCRIPT: &str = "
+with socket.create_server(('127.0.0.1', 1790)) as listener:
+    key = struct.pack('H2x4s122xH4x80s', socket.AF_INET, bytes([127, 0, 0, 1]), 6, b'secret')
+    listener.setsockopt(socket.IPPROTO_TCP, 14, key)
+    pause('blocked')
+pause('closed')
+";
+    with_script("tcp-md5", SCRIPT, |cluster| {
+        expect_blocker(cluster, "has a socket with TCP-MD5")?;
+        wait_for_step(cluster, "closed")
+    })
+}

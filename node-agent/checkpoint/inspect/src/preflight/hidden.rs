@@ -42,8 +42,8 @@ fn wait_for_requests(pid: i32, deadline: Instant) -> io::Result<Option<ProcessCo
     Ok(None)
 }
 
-/// Inspects a running process. A read fails if the process frees a struct meanwhile. That is no
-/// blocker, because the same state is checked again during the freeze.
+/// Inspects a running process. A read fails if the process frees a struct meanwhile, which is no
+/// blocker. All but the TCP keys are checked again during the freeze.
 pub(super) fn blockers(process: &ProcessFacts) -> Vec<Blocker> {
     let Ok(Some(leader)) = KernelThread::find(process.pid) else { return Vec::new() };
 
@@ -56,6 +56,9 @@ pub(super) fn blockers(process: &ProcessFacts) -> Vec<Blocker> {
         let is_unix = descriptor.socket.is_some_and(|socket| socket.family == libc::AF_UNIX);
         if is_unix && leader.has_empty_datagram(descriptor.fd).unwrap_or(false) {
             conditions.push(ProcessCondition::EmptyDatagram(descriptor.fd));
+        }
+        if descriptor.link.starts_with("socket:") && leader.has_tcp_keys(descriptor.fd).unwrap_or(false) {
+            conditions.push(ProcessCondition::TcpKeys(descriptor.fd));
         }
         if is_irreplaceable(descriptor, process) && leader.is_linkable(descriptor.fd).unwrap_or(false) {
             conditions.push(ProcessCondition::LinkableFile(descriptor.fd));

@@ -45,6 +45,27 @@ impl KernelThread {
         Ok(false)
     }
 
+    /// Returns whether a socket has ever been given a key for TCP-MD5 or TCP-AO.
+    pub fn has_tcp_keys(self, fd: i32) -> io::Result<bool> {
+        let socket = self.socket(fd)?;
+        let kind = u16::from_ne_bytes(socket.member("sock", "sk_type")?.read()?);
+        let protocol = u16::from_ne_bytes(socket.member("sock", "sk_protocol")?.read()?);
+        if i32::from(kind) != libc::SOCK_STREAM || i32::from(protocol) != libc::IPPROTO_TCP {
+            return Ok(false);
+        }
+
+        for member in ["md5sig_info", "ao_info"] {
+            // A kernel that is built without the feature lacks its member.
+            if let Ok(keys) = socket.member("tcp_sock", member)
+                && !keys.read_pointer()?.is_null()
+            {
+                return Ok(true);
+            }
+        }
+
+        Ok(false)
+    }
+
     /// Returns whether linkat(2) can name a file that has no name: the file was created with
     /// `O_TMPFILE` and without `O_EXCL`, and has never been linked.
     pub fn is_linkable(self, fd: i32) -> io::Result<bool> {

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 /// The kernel's structs and functions that Dray's BPF programs refer to. Only these are kept in memory, because
 /// the whole BTF data takes several megabytes.
-const STRUCTS: [&str; 27] = [
+const STRUCTS: [&str; 28] = [
     "bpf_array",
     "bpf_iter_seq_task_common",
     "fdtable",
@@ -33,6 +33,7 @@ const STRUCTS: [&str; 27] = [
     "socket",
     "sysv_sem",
     "task_struct",
+    "tcp_sock",
     "vdso_image",
     "vm_area_struct",
 ];

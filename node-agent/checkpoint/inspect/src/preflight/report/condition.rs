@@ -83,4 +83,9 @@ pub enum ProcessCondition {
         "has an O_TMPFILE that is mapped or larger than 256 MiB (fd {0}): have the application link or close the file, or create it with O_EXCL"
     )]
     LinkableFile(i32),
+    /// CRIU would restore this socket without its keys, so its peers would drop all its segments.
+    #[error(
+        "has a socket with TCP-MD5 or TCP-AO keys (fd {0}): disable TCP authentication in the application, or restart the task on the other node"
+    )]
+    TcpKeys(i32),
 }
