@@ -20,9 +20,12 @@ use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
 use checkpoint_process::sys::ptrace::{interrupt, seize};
 use checkpoint_process::traced::wait_untraced;
 
-/// How long to wait for threads to leave vfork(2) and the vDSO. After that, the container stays
-/// frozen wherever they are.
-const SETTLE_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long to wait for vfork children to call execve(2) before a dump. After that, the container stays
+/// frozen even with a vfork(2) in progress.
+const EXEC_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long threads get to leave the vDSO. Only those that spin on the clock, on busy CPUs, need
+/// more than milliseconds.
+const VDSO_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the container is thawed at a time, so that pending vfork(2) calls can finish before a dump.
 const THAW_DURATION: Duration = Duration::from_millis(2);
 
@@ -41,10 +44,11 @@ pub fn freeze(freezer: &Freezer) -> Result<(), HookRefusal> {
 }
 
 fn settle(freezer: &Freezer) -> Result<(), FreezerError> {
-    let deadline = Instant::now() + SETTLE_TIMEOUT;
+    let started = Instant::now();
     loop {
         let unsettled = freeze_and_inspect(freezer)?;
-        if unsettled.is_empty() || Instant::now() > deadline {
+        let timeout = if unsettled.in_vdso.is_empty() { EXEC_TIMEOUT } else { VDSO_TIMEOUT };
+        if unsettled.is_empty() || started.elapsed() > timeout {
             return Ok(());
         }
 
@@ -55,7 +59,7 @@ fn settle(freezer: &Freezer) -> Result<(), FreezerError> {
         }
 
         freezer.thaw()?;
-        vdso::stop_outside(in_vdso, deadline);
+        vdso::stop_outside(in_vdso, started + VDSO_TIMEOUT);
         if !in_vfork.is_empty() {
             thread::sleep(THAW_DURATION);
         }
