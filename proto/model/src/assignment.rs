@@ -3,6 +3,7 @@
 
 use crate::checkpoint::{CheckpointFile, CheckpointStats, CheckpointSubject};
 use crate::cluster::LogPosition;
+use crate::devices::DeviceRange;
 use crate::floating_ip::FloatingIp;
 use crate::ids::{CheckpointName, Epoch, InstanceId, MigrationId, NodeName, TaskId, WorkloadName};
 use crate::migration::{FreezeTrigger, MigrationParams, MigrationPhase, MigrationStats, Milestone, Side};
@@ -59,6 +60,8 @@ pub struct TaskAssignment {
     pub revision: u64,
     pub template: Arc<Template>,
     pub ip: Ipv4Addr,
+    /// The device numbers with which the task's containers start.
+    pub devices: DeviceRange,
     pub desired: DesiredState,
     /// The main container's image, if the cluster knows it.
     pub image: Option<ImageAssignment>,

@@ -15,6 +15,7 @@ pub mod checkpoint;
 pub mod cluster;
 pub mod condition;
 pub mod cpu;
+pub mod devices;
 pub mod duration;
 pub mod endpoints;
 pub mod event;

@@ -90,6 +90,7 @@ impl TaskAssignment {
         TaskAssignment {
             template: template.into(),
             image: image.cloned(),
+devices: self.devices.of_container(&self.template, container),
             secondary_images: BTreeMap::new(),
             ..self.clone()
         }

@@ -2,6 +2,7 @@
 
 use crate::address::Mac;
 use crate::balancer::MigrationHistory;
+use crate::devices::DeviceRange;
 use crate::floating_ip::FloatingIp;
 use crate::ids::{CheckpointName, Epoch, MigrationId, NodeName, TaskId};
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,8 @@ pub struct Task {
     pub revision: u64,
     /// The task's IP, which it keeps when it migrates.
     pub ip: Ipv4Addr,
+    /// The device numbers of the task's file systems. Change only when the task is placed.
+    pub devices: DeviceRange,
     /// The task's address in the machines' network. Changes only when the task is placed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub floating_ip: Option<FloatingIp>,

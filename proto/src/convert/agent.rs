@@ -3,6 +3,7 @@
 use super::{ValidationError, each, enumerated, from_json, optional, parsed, required, to_json};
 use crate::internal::volume_action::Action;
 use crate::{internal, v1 as wire};
+use dray_model::devices::DeviceRange;
 use dray_model::assignment::{
     Assignment, AssignmentDiff, CheckpointAssignment, ImageAssignment, ImageReport, MigrationAssignment,
     PeerNode, ReplicaReport, ReplicationOutcome, TaskAssignment, TaskReport, VolumeAction, VolumeAssignment,
@@ -42,7 +43,7 @@ impl From<TaskAssignment> for internal::TaskAssignment {
             epoch: t.epoch.0,
             revision: t.revision,
             template: to_json(&t.template),
-            ip: t.ip.to_string(),
+            ip: t.ip.to_string(),first_device: t.devices.first, device_count: t.devices.count,
             desired: wire::DesiredState::from(t.desired).into(),
             image: t.image.map(Into::into),
             secondary_images: images.collect(),
@@ -71,7 +72,7 @@ impl TryFrom<internal::TaskAssignment> for TaskAssignment {
             epoch: Epoch(t.epoch),
             revision: t.revision,
             template: template.into(),
-            ip: parsed(&t.ip, "ip")?,
+            ip: parsed(&t.ip, "ip")?,devices: DeviceRange { first: t.first_device, count: t.device_count },
             desired: enumerated::<wire::DesiredState, _>(t.desired, "desired")?,
             image: t.image.map(TryInto::try_into).transpose()?,
             secondary_images: images.collect::<Result<_, ValidationError>>()?,

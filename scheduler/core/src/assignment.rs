@@ -106,7 +106,7 @@ fn task_assignment(
         epoch,
         revision: task.revision,
         template: template.clone(),
-        ip: task.ip,
+        ip: task.ip,devices: task.devices,
         floating_ip: task.floating_ip,
         desired: task.desired,
         image: image.map(|image| image_assignment(state, node, image)),

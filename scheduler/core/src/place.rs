@@ -59,6 +59,8 @@ pub struct TaskRequirements {
     pub source_node: Option<NodeName>,
     /// Nodes that haven't finished cleaning up after an earlier migration of the task.
     pub leftovers: Vec<(NodeName, MigrationId)>,
+    /// Nodes where another task has one of the device numbers that the task must keep.
+    pub device_clashes: Vec<(NodeName, TaskId)>,
     /// The only node where the task can start, if its volumes or its daemon workload pin it to one.
     pub pinned: Option<PinnedNode>,
     /// Host directories that the node must offer.
@@ -103,7 +105,7 @@ impl TaskRequirements {
             selector: template.node_selector.clone(),
             restore: None,
             source_node: None,
-            leftovers: Vec::new(),
+            leftovers: Vec::new(),device_clashes: Vec::new(),
             pinned: None,
             host_paths: host_paths.map(|host| host.path.clone()).collect(),
             firewall: false,
@@ -158,11 +160,12 @@ impl TaskRequirements {
         restore: RestoreRequirements,
     ) -> TaskRequirements {
         let workload = state.workload(&task.id.workload);
+let clashes = state.device_clashes(&task.id, task.devices);
         TaskRequirements {
             restore: Some(restore),
             source_node: task.node.clone(),
             floating_ip: Ok(task.floating_ip),
-            leftovers: leftovers(state, &task.id),
+            leftovers: leftovers(state, &task.id),device_clashes: clashes.map(|(node, other)| (node.clone(), other.clone())).collect(),
             firewall: workload.is_some_and(|workload| TaskRequirements::of_spec(&workload.spec).firewall),
             ..TaskRequirements::of_template(template)
         }

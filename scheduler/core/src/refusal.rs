@@ -333,6 +333,9 @@ pub enum PlacementBlocker {
     /// The node runs a workload that the task must not be co-located with.
     #[error("node runs a task of {workload} (`affinity.awayFrom`)")]
     AntiAffinity { workload: WorkloadName },
+    /// The migrating task's files couldn't keep their device numbers on the node.
+    #[error("node runs {task}, whose files have the same device numbers")]
+    DeviceNumbers { task: TaskId },
     /// A strict topology spread constraint requires the task to go to another domain.
     #[error("node's {key} already has more of the workload's tasks than another {key} (`topologySpread`)")]
     Skew {

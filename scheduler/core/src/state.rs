@@ -9,6 +9,7 @@
 
 mod addresses;
 mod comparable;
+mod devices;
 mod epochs;
 mod etags;
 mod events;

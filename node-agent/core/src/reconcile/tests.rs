@@ -21,6 +21,7 @@ fn template() -> Template {
 
 fn task(epoch: u64, desired: DesiredState) -> TaskAssignment {
     TaskAssignment {
+devices: Default::default(),
         task: "redis-0".parse().unwrap(),
         epoch: Epoch(epoch),
         revision: 1,

@@ -11,6 +11,7 @@ use crate::outcome::Reply;
 use crate::place::{ClusterSnapshot, Constraints, Horizon, TaskRequirements};
 use crate::refusal::Refusal;
 use crate::state::State;
+use dray_model::devices::DeviceRange;
 use dray_model::ids::{CheckpointName, Epoch, NodeName, TaskId, WorkloadName};
 use dray_model::task::TaskStatus;
 use dray_model::{DesiredState, Task, TaskPhase};
@@ -46,6 +47,7 @@ pub(super) fn put_new(
         id,
         revision,
         ip,
+devices: DeviceRange::default(),
         floating_ip: None,
         node: None,
         epoch: Epoch(0),
@@ -82,6 +84,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
     let instead = if let StartSource::ImageFallback { why } = start { Some(why) } else { None };
     let (revision, policy) = (workload.revision, workload.spec.node_loss());
     let template = workload.spec.template.clone();
+let devices = state.choose_devices(&task, template.device_count(), node);
     let epoch = state.epoch_grants().next(id);
     // Rescheduling after a node loss counts as a restart; after a requested stop it doesn't.
     let lost = task.node.clone().filter(|_| task.observed.phase == TaskPhase::Unknown);
@@ -94,6 +97,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
     state.put_task(Task {
         revision,
         floating_ip,
+devices,
         node: Some(node.clone()),
         epoch,
         desired: DesiredState::Run,

@@ -2,6 +2,8 @@
 //! write, so that no decision has to sum over all tasks.
 
 use super::StateTables;
+use super::devices::DeviceIndex;
+use dray_model::devices::DeviceRange;
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::placement::CountedResources;
 use dray_model::resources::{Quantities, ResourceAmounts};
@@ -131,6 +133,7 @@ type ByNode = imbl::HashMap<NodeName, Arc<NodeAllocation>>;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct AllocationIndex {
     nodes: ByNode,
+    pub(super) devices: DeviceIndex,
     empty: NodeAllocation,
 }
 
@@ -156,7 +159,7 @@ fn container_requests(container: &Container) -> ResourceAmounts {
 impl AllocationIndex {
     pub(super) fn of(tables: &StateTables) -> AllocationIndex {
         let mut usage = AllocationIndex::default();
-        tables.tasks.values().for_each(|task| usage.count_task(tables, task));
+        for task in tables.tasks.values() { usage.count_task(tables, task); usage.devices.update(&task.id, DeviceRange::default(), task.devices); }
         tables.migrations.records.values().for_each(|m| usage.count_migration(tables, m));
         tables.volumes.records().values().for_each(|volume| usage.count_volume(volume));
         usage

@@ -1,0 +1,129 @@
+//! Gives out the device numbers of tasks' file systems, and finds the tasks that share one.
+
+use super::State;
+use dray_model::Task;
+use dray_model::devices::{DEVICE_NUMBERS, DeviceRange};
+use dray_model::ids::{NodeName, TaskId};
+use imbl::{OrdMap, OrdSet};
+
+/// How many ranges a placement compares at most, which bounds its time in a large cluster.
+const CANDIDATES: u32 = 128;
+/// The distance between those ranges. They then cover all numbers, and leave no odd gaps between
+/// ordinary tasks, which have two numbers.
+const STRIDE: u32 = DEVICE_NUMBERS / CANDIDATES + 2;
+
+/// The tasks that have each device number. Derived from the cluster state.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct DeviceIndex {
+    holders: OrdMap<u32, OrdSet<TaskId>>,
+    /// The sum of the sizes of `holders`.
+    uses: usize,
+}
+
+impl DeviceIndex {
+    /// Records that a task's numbers have changed.
+    pub(super) fn update(&mut self, task: &TaskId, old: DeviceRange, new: DeviceRange) {
+        if old == new {
+            return;
+        }
+
+        for number in old.numbers() {
+            let holders = self.holders.entry(number).or_default();
+            holders.remove(task);
+            if holders.is_empty() {
+                self.holders.remove(&number);
+            }
+            self.uses -= 1;
+        }
+
+        for number in new.numbers() {
+            self.holders.entry(number).or_default().insert(task.clone());
+            self.uses += 1;
+        }
+    }
+
+    fn holders(&self, range: DeviceRange) -> impl Iterator<Item = &OrdSet<TaskId>> {
+        range.numbers().filter_map(|number| self.holders.get(&number))
+    }
+
+    /// Finds a little-used range of `count` numbers that `is_free` accepts, searching from `start`.
+    fn least_used(&self, start: u32, count: u32, is_free: impl Fn(DeviceRange) -> bool) -> DeviceRange {
+        let average = self.uses / DEVICE_NUMBERS as usize;
+        let mut best = DeviceRange { first: start % DEVICE_NUMBERS, count };
+        let mut fewest = usize::MAX;
+
+        for step in 0..CANDIDATES {
+            let range = DeviceRange { first: start.wrapping_add(step * STRIDE) % DEVICE_NUMBERS, count };
+            let uses = self.holders(range).map(OrdSet::len).max().unwrap_or(0);
+            if uses < fewest && is_free(range) {
+                best = range;
+                fewest = uses;
+            }
+            if fewest <= average {
+                break;
+            }
+        }
+
+        best
+    }
+}
+
+impl State {
+    /// Chooses `count` device numbers for a task that is placed on `node`. The task keeps those that
+    /// it has if it can, because its checkpoints need them.
+    pub(crate) fn choose_devices(&self, task: &Task, count: u32, node: &NodeName) -> DeviceRange {
+        let is_free = |range| self.device_clashes(&task.id, range).all(|(taken_on, _)| taken_on != node);
+        if task.devices.count == count && is_free(task.devices) {
+            return task.devices;
+        }
+
+        // Tasks with consecutive addresses get consecutive ranges at the first attempt.
+        let start = task.ip.to_bits().wrapping_mul(2);
+        self.usage.devices.least_used(start, count, is_free)
+    }
+
+    /// Lists the tasks other than `task` that have a number in `range`, each with the node where it
+    /// runs, and with the one to which it is migrating.
+    pub(crate) fn device_clashes(
+        &self,
+        task: &TaskId,
+        range: DeviceRange,
+    ) -> impl Iterator<Item = (&NodeName, &TaskId)> {
+        let others = self.usage.devices.holders(range).flatten().filter(move |other| *other != task);
+
+        others.filter_map(|other| self.task(other)).flat_map(|other| {
+            let migration = other.migration.and_then(|id| self.migration(id));
+            let nodes = other.node.iter().chain(migration.map(|migration| &migration.target));
+            nodes.map(|node| (node, &other.id))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Gives numbers to `tasks` tasks of mixed sizes, and returns how many share the most used one.
+    fn most_holders(tasks: u32) -> usize {
+        let mut index = DeviceIndex::default();
+        for slot in 0..tasks {
+            let count = if slot % 10 == 0 { 5 } else { 2 };
+            let range = index.least_used(slot * 2, count, |_| true);
+            index.update(&format!("web-{slot}").parse().unwrap(), DeviceRange::default(), range);
+        }
+
+        index.holders.values().map(OrdSet::len).max().unwrap()
+    }
+
+    #[test]
+    fn numbers_are_shared_only_when_they_run_out() {
+        assert_eq!(most_holders(1500), 1);
+        assert!(most_holders(4000) <= 3);
+    }
+
+    #[test]
+    fn range_that_is_taken_on_the_node_is_skipped() {
+        let range = DeviceIndex::default().least_used(8, 2, |range| range.first != 8);
+        assert_eq!(range, DeviceRange { first: 8 + STRIDE, count: 2 });
+    }
+}
