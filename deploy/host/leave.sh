@@ -17,7 +17,7 @@ stop_node() {
     stop_unit dray-drain
     # Only the shims of stopped containers remain in the agent's cgroup.
     systemctl kill --kill-whom=all --signal=KILL dray-node-agent 2>/dev/null || true
-    unmount_below "$node_run/" "$node_data/volumes" "$node_data/containers" "$node_data/members"
+    unmount_below "$node_run/" "$node_data/volumes" "$node_data/containers" "$node_data/images" "$node_data/members"
     remove_entries "$node_run" 'assignment.json catalog.json checkpoints containers first-id floating-ips.json secrets volumes'
     ip -o link show | sed -nE 's/^[0-9]+: (dray0|dray-[a-z]+|dv[0-9a-f]{13})[:@].*/\1/p' |
         while read -r link; do ip link delete "$link" 2>/dev/null || true; done

@@ -5,7 +5,7 @@
 
 mod containers;
 mod counters;
-mod disk_usage;
+mod demand;
 mod dump;
 mod generation;
 mod headroom;
@@ -22,7 +22,7 @@ pub(crate) use containers::{
     record_exit_cause, remove_container_list, write_container_list,
 };
 pub(crate) use counters::{Links, continue_totals, read_totals};
-pub(crate) use disk_usage::{TaskDemand, written_bytes};
+pub(crate) use demand::TaskDemand;
 pub(crate) use dump::{criu_logs, dump_dir, dump_free_bytes, recreate_dir, remove_dump};
 pub(crate) use generation::{first_generation, next_generation};
 pub(crate) use headroom::restore_memory_limits;
@@ -31,9 +31,9 @@ pub(crate) use logs::{log_dir, log_trees, previous_log_dir};
 pub(crate) use priority::{FreezePriority, cpu_shares, reset_priorities};
 pub(crate) use registry::InstanceMap;
 pub(crate) use shim::{find, live, runtime_id};
-pub(crate) use trees::{disk_bytes, trees, upper_dir};
+pub(crate) use trees::{archive_of, disk_bytes, trees, upper_dir, writable_dir, writable_layer};
 pub(crate) use volumes::fill::fill_volumes;
 pub(crate) use volumes::{
-    LocalVolume, VolumeContents, close_volumes, discard, ensure_replica_dir, grow_in_use, local_volume,
-    open_volumes, stored_volumes, sweep_imports, thaw_all, volumes,
+    LocalVolume, VolumeContents, attach_volume, close_volumes, discard, ensure_replica_dir, grow_in_use,
+    local_volume, open_volumes, stored_volumes, sweep_imports, thaw_all, volumes,
 };

@@ -4,6 +4,7 @@
 
 mod config;
 mod criu;
+mod devices;
 mod format;
 mod ids;
 mod limits;
@@ -13,6 +14,7 @@ mod shares;
 
 pub(crate) use config::{Config, Encryption};
 pub(crate) use criu::untested_criu_warning;
+pub(crate) use devices::{ANONYMOUS_MINORS, any_loop_minor, kernel_id};
 pub(crate) use shares::{Shares, mounted_share, watch_shares};
 
 use crate::failpoint;
@@ -22,6 +24,7 @@ use container_checkpoint::criu::Criu;
 use container_image::ImageStore;
 use container_network::{NodeNetwork, NodeSpec, ensure_encryption, overlay_mtu};
 use container_runtime::{CgroupRoot, CgroupVersion, Runtime};
+use dray_linux::mount::is_mount_point;
 use dray_model::ClusterCidr;
 use dray_model::address::ID_RANGE;
 use dray_model::ids::InstanceId;
@@ -29,7 +32,6 @@ use dray_model::node::NodeInfo;
 use dray_proto::tls::Credentials;
 use limits::NodeLimits;
 use node_info::about;
-use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 use serde::{Deserialize, Serialize};
 use std::net::Ipv4Addr;
@@ -112,7 +114,7 @@ impl Machine {
             about.capabilities.public_key =
                 encrypted.context("failed to set up WireGuard encryption between nodes")?;
         }
-        Ok(Machine(Arc::new(Facilities {
+        let machine = Machine(Arc::new(Facilities {
             about,
             shares: watch::Sender::new(Shares::read(&config)),
             credentials: Credentials::load(&config.tls)?,
@@ -125,7 +127,9 @@ impl Machine {
             criu,
             network: OnceCell::default(),
             config,
-        })))
+        }));
+        machine.reserve_devices()?;
+        Ok(machine)
     }
 
     /// Describes the node, with the shared paths that it offers now.
@@ -241,17 +245,12 @@ fn make_dir(path: &Path, mode: u32) -> Result<()> {
 /// one.
 fn share_mounts(dir: &Path) -> Result<()> {
     let share = || {
-        if !is_mount_point(dir)? {
+        if !is_mount_point(dir) {
             mount_bind(dir, dir)?;
         }
         mount_change(dir, MountPropagationFlags::SHARED)
     };
     share().with_context(|| format!("failed to make {} a shared mount", dir.display()))
-}
-
-pub(crate) fn is_mount_point(dir: &Path) -> rustix::io::Result<bool> {
-    let about = statx(CWD, dir, AtFlags::empty(), StatxFlags::BASIC_STATS)?;
-    Ok(about.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
 /// The machine's cgroup layout: `v1`, `v2` or `hybrid`.

@@ -9,6 +9,7 @@
 mod budget;
 mod contents;
 mod fetch;
+mod filesystems;
 mod from_checkpoint;
 mod inbox;
 mod memory_stream;
@@ -21,6 +22,7 @@ mod stream;
 mod unpack;
 
 pub(crate) use fetch::fetch;
+pub(crate) use filesystems::{mounts_to_take, why_devices_change};
 pub(crate) use from_checkpoint::restore_checkpoint;
 pub(crate) use memory_stream::receive as receive_memory_stream;
 pub(crate) use migration::receive;

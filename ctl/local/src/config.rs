@@ -20,6 +20,9 @@ pub(crate) struct ClusterSettings {
     /// Whether the cluster is cut off from external networks in both directions.
     #[serde(default)]
     pub(crate) is_isolated: bool,
+    /// Whether migrations copy files and volumes instead of handing their mounts over.
+    #[serde(default)]
+    pub(crate) copies_files: bool,
     /// CPU capacity of each node.
     pub(crate) cpu: String,
     /// Memory capacity of each node.
@@ -84,6 +87,7 @@ fn agent(layout: &Layout, member: Member, choices: &ClusterSettings, clusterctl:
         ("data_dir", path(&layout.data_dir(member))),
         ("run_dir", quoted(RUN_DIR)),
         ("boot_id_file", quoted(crate::layout::BOOT_ID_FILE)),
+        ("hand_over_mounts", (!choices.copies_files).to_string()),
         ("listen", quoted(member.listen())),
         ("underlay_ip", quoted(member.underlay())),
         ("schedulers", schedulers(layout)),

@@ -48,6 +48,8 @@ pub struct UpOptions {
     pub memory: Option<String>,
     /// Whether the cluster is isolated from the host's network.
     pub isolated: Option<bool>,
+    /// Whether migrations copy files and volumes from now on, instead of handing their mounts over.
+    pub copy_files: bool,
 }
 
 /// Computes the desired size and settings of a local cluster from its existing description, if any, and the
@@ -100,6 +102,7 @@ fn new_cluster(dir: &Path, options: &UpOptions) -> Result<ClusterRecord> {
 fn apply_options(choices: &mut ClusterSettings, options: &UpOptions) {
     let UpOptions { hollow, labels, cpu, memory, isolated, .. } = options.clone();
     choices.is_isolated = isolated.unwrap_or(choices.is_isolated);
+    choices.copies_files |= options.copy_files;
     choices.hollow = hollow.unwrap_or(choices.hollow);
     choices.labels = labels.unwrap_or_else(|| std::mem::take(&mut choices.labels));
     choices.cpu = cpu.unwrap_or_else(|| std::mem::take(&mut choices.cpu));

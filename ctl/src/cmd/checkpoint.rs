@@ -102,6 +102,10 @@ enum Command {
         /// Restore into a new workload with this name, leaving the original task unchanged
         #[arg(long = "as", value_name = "NAME", default_value = "", hide_default_value = true)]
         as_workload: String,
+        /// Restore a task with file locks or open databases although the new workload's files get other device
+        /// numbers. The copy may then corrupt its data
+        #[arg(long, requires = "as_workload")]
+        allow_file_renumbering: bool,
         #[command(flatten)]
         wait: WaitFlags,
         /// Validate the request without making changes
@@ -159,8 +163,17 @@ pub(crate) async fn run(
             let names = bare_names(ObjectKind::Checkpoint, names)?;
             describe::describe_objects(client, ObjectKind::Checkpoint, &names, out).await?
         }
-        Command::Restore { name, as_workload, wait, dry_run } => {
-            let task = restore(client, name, as_workload, *dry_run, out).await?;
+        Command::Restore { name, as_workload, allow_file_renumbering, wait, dry_run } => {
+            let name = bare_name(ObjectKind::Checkpoint, name)?;
+            let request = RestoreCheckpointRequest {
+                as_workload: name_beside(&name, ObjectKind::Workload, as_workload)?,
+                name,
+                allow_file_renumbering: *allow_file_renumbering,
+                request_id: request_id(),
+                validate_only: *dry_run,
+                ..Default::default()
+            };
+            let task = restore(client, &request, out).await?;
             if wait.is_enabled() && !dry_run {
                 let restored = async |out: &mut Printer| wait_until_restored(client, &task, out).await;
                 with_timeout(client, "waiting for the task", out, restored).await?;
@@ -185,24 +198,14 @@ pub(crate) async fn run(
 
 async fn restore(
     client: &Client,
-    name: &str,
-    as_workload: &str,
-    validate_only: bool,
+    request: &RestoreCheckpointRequest,
     out: &mut Printer,
 ) -> anyhow::Result<String> {
-    let name = bare_name(ObjectKind::Checkpoint, name)?;
-    let request = RestoreCheckpointRequest {
-        as_workload: name_beside(&name, ObjectKind::Workload, as_workload)?,
-        name,
-        request_id: request_id(),
-        validate_only,
-        ..Default::default()
-    };
     let call =
         async |channel| CheckpointServiceClient::new(channel).restore_checkpoint(request.clone()).await;
     let task = client.call(call).await?.name().to_owned();
-    let dry = dry_suffix(validate_only);
-    let how = if as_workload.is_empty() { "restoring from" } else { "starting from" };
+    let dry = dry_suffix(request.validate_only);
+    let how = if request.as_workload.is_empty() { "restoring from" } else { "starting from" };
     out.line(format_args!("task/{task} {how} checkpoint/{}{dry}", request.name))?;
     Ok(task)
 }

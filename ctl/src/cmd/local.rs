@@ -188,6 +188,10 @@ struct UpArgs {
     /// Isolate the cluster from the host network: no internet access, and no published ports on localhost
     #[arg(long)]
     isolated: bool,
+    /// Copy a migrating task's files and volumes, as separate machines do, instead of handing its mounts over.
+    /// The nodes share a kernel, so the files then get other device numbers
+    #[arg(long)]
+    copy_files: bool,
     /// Time to wait for the cluster to become ready
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = humantime::parse_duration)]
     wait: Duration,
@@ -326,6 +330,7 @@ impl UpArgs {
             cpu: self.node_cpu.map(String::from),
             memory: self.node_memory.map(String::from),
             isolated: Some(self.isolated),
+            copy_files: self.copy_files,
         }
     }
 }

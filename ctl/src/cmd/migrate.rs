@@ -114,6 +114,10 @@ struct MigrationParamsArgs {
     /// What to verify on the target node before the migration commits
     #[arg(long, value_enum)]
     verify: Option<Verification>,
+    /// Migrate a task with file locks or open databases even if its files get other device or inode numbers.
+    /// The task may then corrupt its data
+    #[arg(long)]
+    allow_file_renumbering: bool,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -172,6 +176,7 @@ impl MigrationParamsArgs {
             on_timeout: self.on_timeout.map_or(0, |action| action as i32),
             bandwidth: self.bandwidth.map(String::from).unwrap_or_default(),
             verify: self.verify.map_or(0, |what| what as i32),
+            allow_file_renumbering: self.allow_file_renumbering,
         }
     }
 }

@@ -92,6 +92,7 @@ pub(crate) fn migration_stats(migration: &wire::Migration) -> String {
         if_known(migration.rounds.len() as u64, |rounds| count(rounds, "round")),
         if_known(migration.memory_bytes, |amount| format!("memory {}", bytes(amount))),
         if_known(migration.throttle_percent.into(), |percent| format!("throttled by {percent}%")),
+        if migration.files_renumbered { "files renumbered".to_owned() } else { String::new() },
     ])
 }
 

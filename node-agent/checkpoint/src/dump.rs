@@ -315,7 +315,7 @@ impl<'a> DumpRun<'a> {
         let is_starting = |_| HookRefusal::because("an exec command is starting in the container; try again");
         self.exec_lock = Some(exec_lock.map_err(is_starting)?);
         escaped::check(&self.spec.freezer)?;
-        self.early_inspection = Some(EarlyInspection::start(self.spec.init, self.spec.freezer.clone()));
+        self.early_inspection = Some(EarlyInspection::start(self.spec));
         self.loopback =
             self.spec.shares.is_none().then(|| LoopbackBlock::new(self.spec.init, "dump")).transpose()?;
         let freezer = self.spec.freezer.clone();

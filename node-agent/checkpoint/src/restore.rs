@@ -187,6 +187,11 @@ impl PreparedRestore {
         self.main_init = Some(main);
     }
 
+    /// See [`RestoreSpec::shares_files`].
+    pub fn set_shares_files(&mut self) {
+        self.spec.shares_files = true;
+    }
+
     /// Sets the memfds whose contents are not in the CRIU images.
     pub fn set_memfds(&mut self, memfds: Vec<ReceivedMemfd>) {
         self.memfds = memfds;
@@ -209,8 +214,13 @@ impl PreparedRestore {
     ) -> Result<RestoredContainer, RestoreError> {
         let manifest = DumpManifest::read(&self.spec.images)?;
         manifest.check_mounts(self.spec.mounts.iter().map(|mount| mount.path.as_path()))?;
-        let locks = manifest.locks;
+        let mut locks = manifest.locks;
+        if self.spec.shares_files {
+            locks.clear();
+            remove_shared_state(&self.spec)?;
+        }
         deleted::hand_over(&self.spec, &self.memfds)?;
+        checkpoint_criu::ghosts::merge_duplicates(&self.spec.images)?;
         checkpoint_criu::executables::separate_from_paths(&self.spec.images)?;
         let added_restrictions = match &self.spec.security_context {
             Some(security) => validation::validate_images(&self.spec, security, &locks)?,
@@ -245,6 +255,16 @@ impl PreparedRestore {
             self.session.run(&request, &log, &mut |notification| run.handle_notification(notification));
         run.finish(result.map(drop))
     }
+}
+
+/// Keeps CRIU from waiting for the original's locks, and from filling its FIFOs a second time.
+fn remove_shared_state(spec: &RestoreSpec) -> Result<(), OsError> {
+    for image in ["filelocks.img", "fifo-data.img"].map(|name| spec.images.join(name)) {
+        if image.exists() {
+            fs::remove_file(&image).path_context("remove", &image)?;
+        }
+    }
+    Ok(())
 }
 
 /// Sets `PR_SET_PDEATHSIG` in a restored init, so that the kernel kills it when its parent dies. A normally

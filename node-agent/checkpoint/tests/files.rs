@@ -14,7 +14,6 @@ use std::time::{Duration, SystemTime};
 use container_checkpoint::files::{FileRoundStats, TreeReceiver, TreeSendError, TreeSender, TreeState};
 use proptest::prelude::*;
 use rustix::fs::{CWD, FileType, Mode, OFlags, XattrFlags, lsetxattr, makedev, mkdirat, mknodat, openat};
-use rustix::io::Errno;
 use tempfile::TempDir;
 
 use tree::assert_same;
@@ -140,31 +139,6 @@ fn rejects_nested_mount() {
     let _mounted = Mounted::at(tree.path().join("mounted"));
     let error = send_all(tree.path(), std::io::sink());
     assert!(matches!(error, Err(TreeSendError::OtherFileSystem { path }) if path == Path::new("mounted")));
-}
-
-/// A container controls its root and the symlinks in it, but must not be able to redirect the transfer to
-/// host files.
-#[test]
-fn open_tmpfs_cannot_escape_container() {
-    let home = TempDir::new().unwrap();
-    let (container, machine) = (home.path().join("container"), home.path().join("machine"));
-    let _mounted = Mounted::at(container.join("dev/shm"));
-    let _other = Mounted::at(machine.clone());
-    fs::write(container.join("dev/shm/own"), b"own").unwrap();
-    fs::write(machine.join("secret"), b"secret").unwrap();
-    fs::create_dir_all(container.join("plain/dev/shm")).unwrap();
-    for (jail, link) in [("absolute", machine.clone()), ("relative", "../../../machine".into())] {
-        fs::create_dir_all(container.join(jail).join("dev")).unwrap();
-        symlink(&link, container.join(jail).join("dev/shm")).unwrap();
-    }
-    symlink(&machine, container.join("outside")).unwrap();
-    let open = |root: &str, path: &str| TreeSender::open_tmpfs(&container.join(root), Path::new(path));
-    assert_eq!(open("", "/dev/shm").unwrap().pending().unwrap().entries, 2);
-    assert!(matches!(open("plain", "/dev/shm"), Err(TreeSendError::NotMounted { .. })));
-    for (root, path) in [("absolute", "/dev/shm"), ("relative", "/dev/shm"), ("", "/outside")] {
-        let refused = open(root, path);
-        assert!(matches!(refused, Err(TreeSendError::Read { cause: Errno::LOOP, .. })), "{refused:?}");
-    }
 }
 
 /// The total size of three such files overflows a `u64`.

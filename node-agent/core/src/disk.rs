@@ -1,13 +1,11 @@
-//! Decides which containers to kill for using too much of the node's disk. Volumes are not counted, because
-//! they have fixed sizes.
+//! Decides which container to kill when the node's disk fills up. Writable layers have a size limit, but
+//! together they can exceed the disk. Volumes are not counted, because their space is reserved.
 
 use std::collections::BTreeMap;
 
 /// A node's disk usage limits, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct DiskLimits {
-    /// Maximum disk usage of one container.
-    pub container_bytes: u64,
     /// Disk space to keep free.
     pub reserve_bytes: u64,
 }
@@ -24,38 +22,22 @@ impl DiskLimits {
     /// Whether free disk space has dropped enough since the last scan to measure the containers' disk usage
     /// again.
     pub fn needs_rescan(&self, free_bytes_then: u64, free_bytes: u64) -> bool {
-        let step = (self.container_bytes.min(self.reserve_bytes) / 8).max(1 << 20);
+        let step = (self.reserve_bytes / 8).max(1 << 20);
         free_bytes_then.saturating_sub(free_bytes) >= step
     }
 
-    /// Returns the containers to kill for using too much disk space, each with a user-facing reason.
-    pub fn offenders<'l, C: Ord>(
+    /// Returns the container to kill for filling the disk, with a user-facing reason.
+    pub fn offender<'l, C: Ord>(
         &self,
         before: &DiskUsage<C>,
         now: &'l DiskUsage<C>,
-    ) -> Vec<(&'l C, String)> {
-        let reason = |container: &'l C, why: &str| {
-            let mib = now.written_bytes[container].div_ceil(1 << 20);
-            (
-                container,
-                format!(
-                    "killed after writing {mib} MiB outside its volumes: {why}; use a volume for this data"
-                ),
-            )
-        };
-        let limit =
-            format!("the node's limit is {} MiB (`limits.container_files`)", self.container_bytes >> 20);
-        let above = now.written_bytes.iter().filter(|(_, bytes)| **bytes > self.container_bytes);
-        let mut offenders: Vec<_> = above.map(|(container, _)| reason(container, &limit)).collect();
-        // A container that was already over the limit at the previous scan could not be killed, and frees no
-        // space.
-        let is_stuck =
-            |one: &C| before.written_bytes.get(one).is_some_and(|bytes| *bytes > self.container_bytes);
-        if offenders.iter().all(|(one, _)| is_stuck(one)) {
-            let filling = self.fastest_growing(before, now).filter(|one| !is_stuck(one));
-            offenders.extend(filling.map(|one| reason(one, "the node's disk is nearly full")));
-        }
-        offenders
+    ) -> Option<(&'l C, String)> {
+        let container = self.fastest_growing(before, now)?;
+        let mib = now.written_bytes[container].div_ceil(1 << 20);
+        let reason = format!(
+            "killed after writing {mib} MiB outside its volumes: the node's disk is nearly full; use a volume for this data"
+        );
+        Some((container, reason))
     }
 
     /// Returns the large container whose disk usage grows fastest, once free space falls below half of the
@@ -113,27 +95,19 @@ mod tests {
 
     #[test]
     fn kills_only_offenders() {
-        let rules = DiskLimits { container_bytes: 100, reserve_bytes: 10 };
+        let rules = DiskLimits { reserve_bytes: 10 };
         let usage = |free_bytes, [a, b]: [u64; 2]| DiskUsage {
             free_bytes,
             written_bytes: [('a', a), ('b', b)].into(),
         };
         let killed =
-            |before, now| rules.offenders(&before, &now).iter().map(|(one, _)| *one).collect::<String>();
+            |before, now| rules.offender(&before, &now).iter().map(|(one, _)| *one).collect::<String>();
         assert_eq!(
             killed(usage(4, [90, 20]), usage(3, [91, 20])),
             "",
             "small growth on an already full disk"
         );
-        assert_eq!(
-            killed(usage(50, [101, 20]), usage(4, [101, 66])),
-            "ab",
-            "the first container can't be killed"
-        );
         for (case, now, expected) in [
-            ("at the limit", usage(40, [100, 20]), ""),
-            ("above the limit", usage(39, [101, 20]), "a"),
-            ("killing one frees enough space", usage(0, [101, 59]), "a"),
             ("the smaller one fills the disk", usage(4, [91, 65]), "b"),
             ("half of the reserve is left", usage(5, [90, 65]), ""),
             ("something else fills the disk", usage(0, [91, 21]), ""),

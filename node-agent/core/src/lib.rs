@@ -24,6 +24,7 @@ pub mod counters;
 pub mod disk;
 pub mod fence;
 pub mod health;
+pub mod identity;
 pub mod multi_container;
 pub mod observed;
 pub mod rate;

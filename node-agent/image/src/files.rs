@@ -13,12 +13,15 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{XattrFlags, lgetxattr, lsetxattr};
+use twox_hash::XxHash3_64;
 
 /// The xattr that marks a directory as opaque, hiding its contents in lower layers.
 pub(crate) const OPAQUE: &str = "trusted.overlay.opaque";
 /// The xattr on an image layer's root directory that caches the layer's file owners (UIDs and GIDs)
 /// above 65535. See [`ImageFiles::high_owners`].
 const HIGH_OWNERS: &str = "trusted.dray.high-owners";
+/// The xattr on an image layer's root directory with a checksum of its names and inode numbers.
+const INODES: &str = "trusted.dray.inodes";
 /// Maximum number of UIDs and GIDs above 65535 recorded per container image layer.
 const HIGH_OWNERS_MAX: usize = 256;
 /// Maximum number of symlinks followed while resolving one path (path_resolution(7)).
@@ -85,6 +88,17 @@ impl<'a> ImageFiles<'a> {
         Ok(of_layers?.into_iter().flatten().collect())
     }
 
+    /// Returns a checksum of the inode numbers of all files, which is the same on every node.
+    pub fn inode_checksum(&self) -> io::Result<u64> {
+        let mut sum = 0_u64;
+        for layer in self.layers {
+            let mut value = [0; 8];
+            lgetxattr(layer, INODES, &mut value[..])?;
+            sum = sum.rotate_left(1).wrapping_add(u64::from_le_bytes(value));
+        }
+        Ok(sum)
+    }
+
     fn find(&self, path: &Path) -> Option<PathBuf> {
         self.sources(path).into_iter().next()
     }
@@ -119,6 +133,18 @@ fn children(parents: &[PathBuf], name: &OsStr) -> Vec<PathBuf> {
 /// Whether a file has the named extended attribute, as a flag of at most one byte.
 pub(crate) fn is_marked(path: &Path, attribute: &str) -> bool {
     lgetxattr(path, attribute, &mut [0_u8; 1][..]).is_ok()
+}
+
+/// Stores in a new layer's xattrs what would otherwise need a scan at each use.
+pub(crate) fn record_summary(layer: &Path) -> io::Result<()> {
+    high_owners(layer)?;
+
+    let mut sum = 0_u64;
+    walk(layer, |entry, found| {
+        sum = sum
+            .wrapping_add(XxHash3_64::oneshot_with_seed(found.ino(), entry.file_name().as_encoded_bytes()));
+    })?;
+    Ok(lsetxattr(layer, INODES, &sum.to_le_bytes(), XattrFlags::empty())?)
 }
 
 /// Returns the UIDs and GIDs above 65535 that own files in an image layer. The first call scans the layer and

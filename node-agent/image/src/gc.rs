@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use crate::digest::Digest;
 use crate::durable;
 use crate::image::ImageError;
-use crate::store::{ImageStore, StoreError, io_error};
+use crate::store::{ImageStore, StoreError, io_error, remove_directory};
 
 /// The container image blobs and layers that a garbage collection removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -121,7 +121,7 @@ impl Sweep {
             // Rename first, so that a crash can't leave a partial layer under a valid layer name.
             let gone = self.tmp.join(entry.file_name());
             fs::rename(entry.path(), &gone)?;
-            return fs::remove_dir_all(gone);
+            return remove_directory(&gone);
         }
         fs::remove_file(entry.path())?;
         self.blob_bytes += metadata.len();

@@ -3,7 +3,7 @@
 //! ```text
 //! references.json      reference -> manifest digest
 //! blobs/sha256/<hex>   manifests, configs and layers as received; complete and verified if present
-//! layers/<hex>/        an unpacked layer with unmapped IDs, by diff ID; complete if present
+//! layers/<hex>/        an unpacked layer's disk image and mount point, by diff ID; complete if present
 //! tmp/                 work in progress; garbage if no one holds the lock
 //! lock                 shared by importers and unpackers, exclusive for garbage collection
 //! references.lock      exclusive while references.json is replaced
@@ -18,6 +18,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use container_volume::LayerDisk;
 use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
@@ -167,7 +168,7 @@ impl ImageStore {
         for entry in entries {
             let path = entry.map_err(|cause| io_error("list", &dir, cause))?.path();
             let removed = if path.is_dir() && !path.is_symlink() {
-                fs::remove_dir_all(&path)
+                remove_directory(&path)
             } else {
                 fs::remove_file(&path)
             };
@@ -187,8 +188,17 @@ impl ImageStore {
         self.blobs_dir().join(digest.hex())
     }
 
-    /// Returns the path of an unpacked container image layer, whether or not it exists yet.
-    pub fn layer_path(&self, diff_id: &Digest) -> PathBuf {
+    /// Unmounts all layers, so that the store's directory can be removed. They are mounted again when
+    /// they are needed.
+    pub fn unmount_layers(&self) -> io::Result<()> {
+        for entry in fs::read_dir(self.layers_dir())? {
+            LayerDisk::at(entry?.path()).unmount().map_err(io::Error::other)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the directory of an unpacked layer's [`LayerDisk`], whether or not it exists yet.
+    pub(crate) fn layer_path(&self, diff_id: &Digest) -> PathBuf {
         self.layers_dir().join(diff_id.hex())
     }
 
@@ -211,6 +221,12 @@ impl ImageStore {
     fn references_path(&self) -> PathBuf {
         self.root.join("references.json")
     }
+}
+
+/// Removes a directory of the store, which may hold a mounted layer.
+pub(crate) fn remove_directory(dir: &Path) -> io::Result<()> {
+    LayerDisk::at(dir).unmount().map_err(io::Error::other)?;
+    fs::remove_dir_all(dir)
 }
 
 pub(crate) fn io_error(action: &'static str, path: &Path, cause: io::Error) -> StoreError {

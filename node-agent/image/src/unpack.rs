@@ -1,7 +1,7 @@
-//! Unpacks a container image's layers into directories that overlayfs can stack.
+//! Unpacks a container image's layers into file systems that overlayfs can stack.
 //!
 //! ```text
-//! blob (gzip, zstd, plain) -> tmp/layer-*/root/ -> diff id checked -> syncfs -> rename to layers/<hex>/
+//! blob (gzip, zstd, plain) -> tmp/layer-*/files/ -> diff id checked -> sealed -> rename to layers/<hex>/
 //! ```
 //!
 //! A layer directory only exists once it is complete. It has unmapped UIDs and GIDs, because a container's ID
@@ -10,6 +10,7 @@
 //! an image's other layers is in [`stack`].
 
 mod copy;
+mod disk;
 mod entry;
 mod layer;
 mod sparse;
@@ -19,10 +20,7 @@ mod verified;
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
-use std::path::{Path, PathBuf};
-
-use rustix::fs::syncfs;
-use tempfile::TempDir;
+use std::path::PathBuf;
 
 use crate::compression::decompress;
 use crate::digest::Digest;
@@ -32,6 +30,7 @@ use crate::store::ImageStore;
 use crate::stream::{HashingReader, LimitedReader};
 
 pub use self::entry::EntryError;
+pub use self::stack::stack_in_directories;
 
 const READ_BUFFER: usize = 256 << 10;
 
@@ -88,7 +87,7 @@ pub enum UnpackError {
 pub enum LayerError {
     /// Setting up the temporary directory for unpacking an image layer failed, for example for lack of space
     /// or permission.
-    #[error("failed to prepare a directory for unpacking the image layer")]
+    #[error("failed to prepare a file system for unpacking the image layer")]
     Prepare(#[source] io::Error),
     /// The image layer's blob is unreadable, truncated, corrupt or larger than the size limit.
     #[error("failed to read the layer archive")]
@@ -109,6 +108,8 @@ pub enum LayerError {
     /// The unpacked layer's directory could not be moved into the container image store.
     #[error("failed to store the unpacked layer")]
     Publish(#[source] io::Error),
+    #[error("failed to mount the unpacked layer")]
+    Mount(#[source] io::Error),
 }
 
 impl ImageStore {
@@ -118,17 +119,20 @@ impl ImageStore {
         let lock_error = |cause| UnpackError::Lock { image: image.manifest.clone(), cause };
         let _shared = self.lock_shared().map_err(lock_error)?;
         let mut bytes = 0;
+        let mut roots = Vec::new();
         for layer in &image.layers {
-            bytes += self.ensure_layer(layer, limits).map_err(|cause| UnpackError::Layer {
+            let failed = |cause| UnpackError::Layer {
                 image: image.manifest.clone(),
                 layer: layer.blob.digest.clone(),
                 cause,
-            })?;
+            };
+            bytes += self.ensure_layer(layer, limits).map_err(failed)?;
+            roots.push(self.mount_layer(&layer.diff_id).map_err(LayerError::Mount).map_err(failed)?);
             if bytes > limits.max_bytes {
                 return Err(UnpackError::TooLarge { image: image.manifest.clone(), limit: limits.max_bytes });
             }
         }
-        Ok(image.layers.iter().map(|layer| self.layer_path(&layer.diff_id)).collect())
+        Ok(roots)
     }
 
     /// Unpacks an image layer if necessary, makes sure that its blob matches its OCI diff ID (digest of the
@@ -164,23 +168,15 @@ impl ImageStore {
         if path.is_dir() {
             return Ok(None);
         }
-        self.unpack_layer(layer, open().map_err(LayerError::Archive)?, limits, &path).map(Some)
+        self.unpack_layer(layer, open().map_err(LayerError::Archive)?, limits).map(Some)
     }
 
-    fn unpack_layer(
-        &self,
-        layer: &Layer,
-        blob: impl Read,
-        limits: &UnpackLimits,
-        path: &Path,
-    ) -> Result<u64, LayerError> {
-        let dir = TempDir::with_prefix_in("layer-", self.tmp_dir()).map_err(LayerError::Prepare)?;
-        let root = dir.path().join("root");
-        std::fs::create_dir(&root).map_err(LayerError::Prepare)?;
-        let bytes =
-            read_layer(layer, blob, limits, |tar| layer::unpack(self.reserve.guard(tar), &root, limits))?;
-        publish(&root, path).map_err(LayerError::Publish)?;
-        durable::sync_directory(&self.layers_dir()).map_err(LayerError::Publish)?;
+    fn unpack_layer(&self, layer: &Layer, blob: impl Read, limits: &UnpackLimits) -> Result<u64, LayerError> {
+        let new = self.new_layer(&layer.diff_id, limits).map_err(LayerError::Prepare)?;
+        let bytes = read_layer(layer, blob, limits, |tar| {
+            layer::unpack(self.reserve.guard(tar), &new.root(), limits)
+        })?;
+        new.publish().map_err(LayerError::Publish)?;
         Ok(bytes)
     }
 }
@@ -203,11 +199,4 @@ fn read_layer(
         return Err(LayerError::DiffId { expected: layer.diff_id.clone(), actual });
     }
     Ok(bytes)
-}
-
-/// Moves an unpacked image layer into the image store. Syncs it to disk first, because a layer directory
-/// under its final name is assumed to be complete.
-fn publish(root: &Path, path: &Path) -> io::Result<()> {
-    syncfs(File::open(root)?)?;
-    std::fs::rename(root, path)
 }

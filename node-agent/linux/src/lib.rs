@@ -7,6 +7,8 @@ pub mod clock;
 pub mod error;
 pub mod file;
 pub mod fork;
+pub mod inodes;
+pub mod mount;
 pub mod mount_view;
 pub mod mountinfo;
 pub mod perf;

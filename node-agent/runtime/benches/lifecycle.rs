@@ -67,6 +67,8 @@ fn bundle(runtime: &Runtime, cgroups: &CgroupRoot, image: &Path, round: usize) -
         idmap: Some(IdMap::at(800 * 65536)),
         layers: vec![image.to_owned()],
         writable_dir: runtime.instance_dir(&instance),
+        writable_bytes: 1 << 30,
+        device_minors: Vec::new(),
         cgroup: cgroups.instance(&instance),
         link: None,
         secret_env: None,

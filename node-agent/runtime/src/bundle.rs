@@ -10,10 +10,12 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use container_checkpoint::SharedNamespaces;
+use container_volume::LayerDisk;
 use oci_spec::runtime::{LinuxSeccomp, Spec};
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Cgroup;
+use crate::mounts::{MountKind, MountPlan, plan_mounts};
 use crate::spec::{DELEGATE_ANNOTATION, STDIN_ANNOTATION};
 
 /// A user namespace mapping from the container's UIDs and GIDs `0..size` to a range of host IDs.
@@ -145,6 +147,25 @@ impl ContainerRole {
     }
 }
 
+/// A file system that belongs to one container: its root, or a tmpfs.
+#[derive(Debug, Clone)]
+pub struct Filesystem {
+    /// The mount point in the container.
+    pub destination: PathBuf,
+    /// The mount point on the node.
+    pub mount: PathBuf,
+    /// The directory on the node with what the container has written there.
+    pub files: PathBuf,
+    pub(crate) tmpfs: Option<MountPlan>,
+}
+
+impl Filesystem {
+    #[must_use]
+    pub fn is_root(&self) -> bool {
+        self.tmpfs.is_none()
+    }
+}
+
 /// Everything the runtime must know to run one container.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Bundle {
@@ -160,8 +181,13 @@ pub struct Bundle {
     pub idmap: Option<IdMap>,
     /// The container image's read-only layer directories, lowest first.
     pub layers: Vec<PathBuf>,
-    /// The directory that holds (or will hold) the overlayfs `upper` and `work` directories.
+    /// The directory that holds (or will hold) the writable layer and the mount points of
+    /// [`Bundle::filesystems`].
     pub writable_dir: PathBuf,
+    /// The size of the writable layer.
+    pub writable_bytes: u64,
+    /// The minor device numbers with which [`Bundle::filesystems`] start, if they are free.
+    pub device_minors: Vec<u32>,
     /// The container's cgroup, see [`crate::CgroupRoot::instance`].
     pub cgroup: Cgroup,
     pub role: ContainerRole,
@@ -210,16 +236,53 @@ impl Bundle {
         is_open && !self.has_terminal()
     }
 
+    /// Lists the container's root, and then its tmpfs mounts.
+    #[must_use]
+    pub fn filesystems(&self) -> Vec<Filesystem> {
+        let root = Filesystem {
+            destination: "/".into(),
+            mount: self.root_dir(),
+            files: self.upper_dir(),
+            tmpfs: None,
+        };
+        let mut all = vec![root];
+
+        // The shim reports invalid mounts.
+        let plans = plan_mounts(self.spec.mounts().as_deref().unwrap_or_default()).unwrap_or_default();
+        for plan in plans.into_iter().filter(|plan| plan.kind == MountKind::Tmpfs) {
+            let mount = self.writable_dir.join(format!("tmpfs-{}", all.len()));
+            all.push(Filesystem {
+                destination: plan.destination.clone(),
+                files: mount.clone(),
+                mount,
+                tmpfs: Some(plan),
+            });
+        }
+        all
+    }
+
+    /// The file system that holds [`Bundle::upper_dir`].
+    #[must_use]
+    pub fn writable_layer(&self) -> LayerDisk {
+        LayerDisk::at(&self.writable_dir)
+    }
+
+    /// Where the container's root is mounted on the node.
+    #[must_use]
+    pub fn root_dir(&self) -> PathBuf {
+        self.writable_dir.join("root")
+    }
+
     /// The overlayfs upper directory, which holds the container's changes with container-side owner IDs.
     #[must_use]
     pub fn upper_dir(&self) -> PathBuf {
-        self.writable_dir.join("upper")
+        self.writable_layer().files().join("upper")
     }
 
     /// The overlayfs work directory.
     #[must_use]
     pub fn work_dir(&self) -> PathBuf {
-        self.writable_dir.join("work")
+        self.writable_layer().files().join("work")
     }
 
     /// The host UID and GID of the container's root user, which owns the files that the runtime creates for

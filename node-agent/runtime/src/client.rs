@@ -1,13 +1,14 @@
 //! The node agent's API to create and delete containers, and to reconnect to existing ones. All calls block,
 //! and return quickly unless documented otherwise.
 //!
-//! A [`Runtime`] holds only two directories and the binary to re-exec. All container state lives on disk and
+//! A [`Runtime`] holds nothing that a container needs to keep running. All container state lives on disk and
 //! in the containers' shims (parent processes), so the agent can be killed at any time and a new one can take
 //! over.
 
 mod container;
 mod delete;
 mod events;
+mod filesystems;
 
 use crate::bundle::read_bundle;
 use crate::bundle::{Bundle, SPEC_FILE};
@@ -21,6 +22,7 @@ use std::process::Stdio;
 use thiserror::Error;
 
 use crate::channel;
+use crate::device_numbers::DeviceNumbers;
 use crate::id::InstanceId;
 use crate::protocol::{RestoreParams, ShimRequest};
 use crate::rootfs::create_dir;
@@ -42,6 +44,7 @@ pub struct Runtime {
     containers_dir: PathBuf,
     run_dir: PathBuf,
     shim_binary: ShimBinary,
+    device_numbers: DeviceNumbers,
 }
 
 /// An error from creating a container.
@@ -49,6 +52,8 @@ pub struct Runtime {
 pub enum CreateError {
     #[error("container {instance} already exists")]
     Exists { instance: InstanceId },
+    #[error("failed to create the container's writable layer")]
+    Layer(#[from] container_volume::CreateError),
     #[error(transparent)]
     Os(#[from] OsError),
     /// The request to the container's shim failed or was rejected.
@@ -93,7 +98,12 @@ impl Runtime {
         shim_binary: &Path,
     ) -> Result<Self, OsError> {
         let shim_binary = ShimBinary::open(shim_binary)?;
-        Ok(Self { containers_dir: containers_dir.into(), run_dir: run_dir.into(), shim_binary })
+        Ok(Self {
+            containers_dir: containers_dir.into(),
+            run_dir: run_dir.into(),
+            shim_binary,
+            device_numbers: DeviceNumbers::default(),
+        })
     }
 
     /// A container's persistent directory, which survives a reboot.
@@ -124,21 +134,30 @@ impl Runtime {
     }
 
     /// Creates a container that waits for [`Container::start`]. Its namespaces exist (see
-    /// [`Container::init`]) but its command is not running yet. On failure only directories remain, which
+    /// [`Container::init`]) but its command is not running yet. On failure only files and mounts remain, which
     /// [`Runtime::delete`] removes.
     ///
     /// # Errors
     /// Fails if the container already exists or a setup step fails. [`CreateError::Request`] with
     /// [`crate::Refusal::Program`] means that the workload or its container image is at fault.
     pub fn create(&self, bundle: &Bundle) -> Result<Container, CreateError> {
-        self.launch(bundle, &ShimRequest::Create)
+        let container = self.launch(bundle)?;
+        self.mount_for_start(bundle)?;
+
+        let _setup = self.device_numbers.guard_setup();
+        container.request(&ShimRequest::Create)?;
+        Ok(container)
     }
 
     /// Prepares to restore a container: creates the cgroup and mounts and starts a waiting CRIU, but no
-    /// container process. The caller then provides the CRIU images, the overlayfs upper directory and the
-    /// tmpfs contents ([`ShimState::externals`]), and calls [`Container::restore`].
+    /// container process. The caller then provides the CRIU images and the files
+    /// ([`Runtime::mount_for_restore`]), and calls [`Container::restore`].
     pub fn prepare_restore(&self, bundle: &Bundle, params: &RestoreParams) -> Result<Container, CreateError> {
-        self.launch(bundle, &ShimRequest::Prepare(params.clone()))
+        let container = self.launch(bundle)?;
+
+        let _setup = self.device_numbers.guard_setup();
+        container.request(&ShimRequest::Prepare(params.clone()))?;
+        Ok(container)
     }
 
     /// Reconnects to an existing container, which a previous agent process may have created.
@@ -164,17 +183,22 @@ impl Runtime {
         &self.shim_binary
     }
 
-    /// Returns the user namespace mapping of a created or prepared container.
+    /// Reads the configuration of a created or prepared container.
     #[must_use]
-    pub fn id_map(&self, instance: &InstanceId) -> Option<crate::IdMap> {
-        read_bundle(&self.instance_dir(instance))?.idmap
+    pub fn bundle(&self, instance: &InstanceId) -> Option<Bundle> {
+        read_bundle(&self.instance_dir(instance))
+    }
+
+    /// The device numbers that are kept for containers' file systems.
+    pub fn device_numbers(&self) -> &DeviceNumbers {
+        &self.device_numbers
     }
 
     fn container(&self, instance: &InstanceId) -> Container {
         Container::new(instance.clone(), &self.instance_dir(instance), &self.instance_run_dir(instance))
     }
 
-    fn launch(&self, bundle: &Bundle, request: &ShimRequest) -> Result<Container, CreateError> {
+    fn launch(&self, bundle: &Bundle) -> Result<Container, CreateError> {
         let (dir, run_dir) = (self.instance_dir(&bundle.instance), self.instance_run_dir(&bundle.instance));
         if dir.join(SPEC_FILE).exists() {
             return Err(CreateError::Exists { instance: bundle.instance.clone() });
@@ -187,9 +211,7 @@ impl Runtime {
         let spec = serde_json::to_vec(bundle).context("encode the container's spec")?;
         replace_file(&dir.join(SPEC_FILE), &spec).path_context("write the container's spec in", &dir)?;
         self.spawn_shim(&dir, &run_dir, listener)?;
-        let container = self.container(&bundle.instance);
-        container.request(request)?;
-        Ok(container)
+        Ok(self.container(&bundle.instance))
     }
 
     /// Starts a container's shim with the listening socket as its stdin, so clients can connect before the

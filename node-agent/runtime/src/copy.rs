@@ -76,9 +76,13 @@ impl Runtime {
     /// are closed.
     ///
     /// # Errors
-    /// Fails if a path is not valid UTF-8.
+    /// Fails if a path is not valid UTF-8, or an exited container's root can't be mounted.
     pub fn copy_command(&self, state: &ShimState, request: CopyRequest) -> io::Result<Command> {
         let init = state.init.filter(|_| state.exit.is_none());
+        if init.is_none() {
+            self.ensure_root(&self.bundle(&state.instance).ok_or(io::ErrorKind::NotFound)?)?;
+        }
+
         let job = CopyJob { instance_dir: self.instance_dir(&state.instance), init, request };
         let mut command = self.shim_binary().command("container-copy");
         command.arg(serde_json::to_string(&job)?).env_clear();
@@ -89,6 +93,7 @@ impl Runtime {
     /// Opens a container's writable layer.
     pub fn writable_layer(&self, instance: &InstanceId) -> io::Result<WritableLayer> {
         let bundle = read_bundle(&self.instance_dir(instance)).ok_or(io::ErrorKind::NotFound)?;
+        self.ensure_root(&bundle)?;
         let upper = rootfs::open_upper(&bundle).map_err(io::Error::other)?;
         let injected_paths =
             mount_points(&bundle).chain(bundle.files.iter().map(|file| &file.path)).cloned().collect();
@@ -160,7 +165,7 @@ fn enter_running(bundle: &Bundle, init: ProcessId) -> Result<(), Box<dyn Error>>
     Ok(())
 }
 
-/// Mounts the root filesystem of an exited container, visible to this process only, and chroots into it.
+/// Chroots into the root filesystem of an exited container.
 fn enter_exited(bundle: &Bundle, wanted: &Path) -> Result<(), Box<dyn Error>> {
     for mount in mount_points(bundle) {
         let gone = format!("{} is no longer mounted because the container has exited", mount.display());
@@ -171,7 +176,7 @@ fn enter_exited(bundle: &Bundle, wanted: &Path) -> Result<(), Box<dyn Error>> {
         }
     }
     let userns = bundle.idmap.map(idmap_namespace).transpose()?;
-    let root = rootfs::overlay(bundle, userns.as_ref().map(AsFd::as_fd))?;
+    let root = rootfs::clone_mount(&bundle.root_dir())?;
     fchdir(&root)?;
     chroot(".")?;
     if let Some(userns) = &userns {

@@ -17,8 +17,10 @@ mod channel;
 mod client;
 mod context;
 mod copy;
+mod device_numbers;
 mod devices;
 mod exec;
+mod handover;
 mod id;
 mod init;
 mod mounts;
@@ -42,7 +44,7 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 pub use bundle::SPEC_FILE;
-pub use bundle::{Bundle, ContainerRole, IdMap, LogLimits, SeedContent, SeedFile};
+pub use bundle::{Bundle, ContainerRole, Filesystem, IdMap, LogLimits, SeedContent, SeedFile};
 pub use cgroup::{
     Cgroup, CgroupError, CgroupLimits, CgroupRoot, CgroupUsage, CgroupVersion, Controller, CpuClass,
     CpuQuota, Hierarchy, IoRates, IoUsage, LayoutError, Pressure,
@@ -51,7 +53,9 @@ pub use client::{
     AdoptError, Adopted, Attachment, Container, ContainerEvents, CreateError, DeleteError, Runtime,
 };
 pub use copy::CopyRequest;
+pub use device_numbers::{DeviceNumbers, SetupGuard};
 pub use exec::{Exec, ExecError, ExecExit, ExecRequest, ExecStdio};
+pub use handover::Handover;
 pub use id::{InstanceId, InvalidInstanceId};
 pub use mounts::is_reserved;
 pub use oci_spec::runtime::{Mount, Process as ProcessSpec};

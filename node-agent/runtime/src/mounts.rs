@@ -25,7 +25,7 @@ pub(crate) struct MountPlan {
 pub(crate) enum MountKind {
     /// A kernel filesystem such as procfs, mounted by the container's init process inside its namespaces.
     Kernel(KernelFs),
-    /// A tmpfs created by the container's shim. Its contents are transferred in a migration.
+    /// A tmpfs of the container's own. Its contents are transferred in a migration.
     Tmpfs,
     /// `/dev`: a tmpfs with device nodes, created by the container's shim.
     Devices,

@@ -3,7 +3,6 @@
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
@@ -27,16 +26,11 @@ pub(crate) fn container_flags(idmap: Option<IdMap>) -> u64 {
     u64::from((always | user | libc::CLONE_NEWTIME).cast_unsigned())
 }
 
-/// Moves this process into its own mount namespace, once. Its mounts are invisible to others and vanish when
+/// Moves this thread into its own mount namespace. Its mounts are invisible to others and vanish when
 /// it exits. The host's unmounts still propagate in, so it keeps no host mount busy.
-pub(crate) fn ensure_mount_namespace() -> io::Result<()> {
-    static DONE: AtomicBool = AtomicBool::new(false);
-    if DONE.load(Ordering::Relaxed) {
-        return Ok(());
-    }
+pub(crate) fn unshare_mounts() -> io::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)?;
-    DONE.store(true, Ordering::Relaxed);
     Ok(())
 }
 
@@ -65,10 +59,10 @@ pub(crate) fn open_user_namespace(pid: i32) -> Result<OwnedFd, OsError> {
     fs::File::open(&path).map(OwnedFd::from).path_context("open", &path)
 }
 
-/// Creates a user namespace with a given UID and GID map, for the idmapped mounts (`MOUNT_ATTR_IDMAP`) of a container
-/// restore.
+/// Creates a user namespace with a given UID and GID map, for the idmapped mounts (`MOUNT_ATTR_IDMAP`) of a
+/// container.
 ///
-/// The container's own user namespace cannot be used, because CRIU creates it after the mounts. An idmapped
+/// The container's own user namespace cannot be used, because it is created after the mounts. An idmapped
 /// mount keeps only the map, so any namespace with the same map works.
 pub(crate) fn idmap_namespace(idmap: IdMap) -> Result<OwnedFd, OsError> {
     let options = CloneOptions { flags: u64::from(libc::CLONE_NEWUSER.cast_unsigned()), cgroup: None };

@@ -5,23 +5,24 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;
 
 use caps::CapSet;
-use nix::unistd::{Gid, Uid, setegid, seteuid};
+use nix::sched::{CloneFlags, unshare};
+use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 use rustix::fs::CWD;
 use rustix::io::Errno;
 use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, UnmountFlags, fsconfig_create,
-    fsconfig_set_string, fsmount, fsopen, move_mount, unmount,
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, fsconfig_create, fsconfig_set_string, fsmount,
+    fsopen, move_mount,
 };
 use thiserror::Error;
 
-use crate::namespaces::ensure_mount_namespace;
+use crate::namespaces::unshare_mounts;
 use dray_linux::error::{OsContext, OsError};
 
-/// Overlayfs options that keep an upper directory valid on another node with the same image layers. Nothing
-/// in it may depend on inode numbers, file handles or data left in a lower layer. A renamed directory of the
-/// container image records its old path (`redirect_dir`), which is the same on every node.
+/// Overlayfs options that keep an upper directory valid on another node with the same image layers. A
+/// renamed directory of the image records its old path (`redirect_dir`). With `xino`, all files have
+/// the overlay's device number, and an inode number that combines their layer and their inode in it.
 const PORTABLE_OPTIONS: [(&str, &str); 4] =
-    [("index", "off"), ("xino", "off"), ("metacopy", "off"), ("redirect_dir", "on")];
+    [("index", "off"), ("xino", "on"), ("metacopy", "off"), ("redirect_dir", "on")];
 
 /// Maximum length of a mount option value that the kernel accepts.
 const OPTION_BYTES_MAX: usize = 255;
@@ -62,11 +63,13 @@ impl Layer {
 }
 
 impl Overlay {
-    /// Creates the overlayfs as a detached mount.
+    /// Creates the overlayfs as a detached mount. The calling thread must exit afterwards.
     pub(crate) fn mount(&self) -> Result<OwnedFd, OverlayError> {
         if self.layers.is_empty() {
             return Err(OverlayError::NoLayers);
         }
+
+        unshare(CloneFlags::CLONE_FS).context("unshare the working directory")?;
         match self.mount_with(Self::add_layers_individually) {
             Err(OverlayError::Mount(error)) if error.cause.raw_os_error() == Some(libc::EINVAL) => {
                 self.mount_on_older_kernel()
@@ -78,19 +81,14 @@ impl Overlay {
     /// Mounts the overlayfs on older kernels. Before Linux 6.15, layers must be attached in the caller's
     /// mount namespace. Before 6.7, they cannot be added one at a time.
     ///
-    /// The layers are temporarily attached over their own directories in a private mount namespace. The
+    /// The layers are attached over their own directories in the thread's mount namespace. The
     /// overlay keeps its own clones of those mounts.
     fn mount_on_older_kernel(&self) -> Result<OwnedFd, OverlayError> {
-        ensure_mount_namespace().context("create a mount namespace")?;
-        let all = || self.layers.iter().chain([&self.writable]);
-        let attached = all().try_for_each(Layer::attach).context("mount the image layers for overlayfs");
-        let mounted = attached.map_err(Into::into).and_then(|()| self.mount_with(Self::add_layers_joined));
-        // Detach even after an error, so no other code sees the directories with the container's IDs.
-        // Unmounting a layer that was never attached fails harmlessly.
-        for layer in all() {
-            let _detached = unmount(&layer.path, UnmountFlags::DETACH);
+        unshare_mounts().context("create a mount namespace")?;
+        for layer in self.layers.iter().chain([&self.writable]) {
+            layer.attach().context("mount the image layers for overlayfs")?;
         }
-        mounted
+        self.mount_with(Self::add_layers_joined)
     }
 
     fn mount_with(
@@ -101,9 +99,8 @@ impl Overlay {
             fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC).context("open the filesystem context (fsopen)")?;
         // Use paths relative to /proc/self/fd: they are short, and they can refer to detached mounts.
         set_current_dir("/proc/self/fd").context("chdir to /proc/self/fd")?;
-        let made = name_layers(self, &context).and_then(|()| self.create(&context));
-        set_current_dir("/").context("chdir to /")?;
-        made?;
+        name_layers(self, &context)?;
+        self.create(&context)?;
         let mount = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV);
         Ok(mount.context("create the mount (fsmount)")?)
     }
@@ -140,18 +137,16 @@ impl Overlay {
     }
 }
 
-/// Calls `act` with `owner` as the effective UID and GID, and with all capabilities.
-fn as_owner<T>(owner: u32, act: impl FnOnce() -> Result<T, Errno>) -> Result<T, Errno> {
-    if owner == 0 {
-        return act();
-    }
-    let errno = |errno: nix::Error| Errno::from_raw_os_error(errno as i32);
-    setegid(Gid::from_raw(owner)).map_err(errno)?;
-    seteuid(Uid::from_raw(owner)).map_err(errno)?;
-    // Switching from UID 0 cleared the effective capabilities but kept the permitted set.
+/// Calls `act` with `owner` as this thread's UID and GID for files, and with all capabilities.
+pub(crate) fn as_owner<T>(owner: u32, act: impl FnOnce() -> Result<T, Errno>) -> Result<T, Errno> {
+    setfsgid(Gid::from_raw(owner));
+    setfsuid(Uid::from_raw(owner));
+
+    // Switching from UID 0 cleared some effective capabilities but kept the permitted set.
     let raised = caps::read(None, CapSet::Permitted).and_then(|all| caps::set(None, CapSet::Effective, &all));
     let result = raised.map_err(|_| Errno::PERM).and_then(|()| act());
-    seteuid(Uid::from_raw(0)).map_err(errno)?;
-    setegid(Gid::from_raw(0)).map_err(errno)?;
+
+    setfsuid(Uid::from_raw(0));
+    setfsgid(Gid::from_raw(0));
     result
 }

@@ -43,6 +43,13 @@ pub(crate) enum ShimRequest {
     Create,
     /// Prepare a restore: create the cgroup and mounts and start CRIU, but no container process.
     Prepare(RestoreParams),
+    /// Attach the mounts of [`crate::Bundle::filesystems`], which come with the request, for the restore.
+    Stage {
+        /// The source's permit, if these are the source's own mounts ([`crate::Handover`]).
+        permit: Option<PathBuf>,
+    },
+    /// Make a restored, frozen container acquire the file locks that its original held.
+    TakeLocks,
     /// Execute the container's command.
     Start,
     /// Send a signal to the container's init process.

@@ -1,9 +1,8 @@
 //! Creates a container's mounts from the host as detached mounts: overlayfs root, tmpfs, bind and cgroup
 //! mounts.
 //!
-//! Runs as host root in the shim (the container's parent process) and returns file descriptors. The
-//! container's init process attaches them in its mount namespace, and a restore attaches them where CRIU
-//! expects them. No mount becomes visible on the host.
+//! Runs as host root and returns file descriptors. The container's init process attaches them in its mount
+//! namespace, and a restore attaches them where CRIU expects them.
 
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -99,32 +98,31 @@ pub(crate) struct Rootfs {
 /// Prepares all mounts of the container that `bundle` describes, idmapped to the user namespace `userns`.
 pub(crate) fn prepare(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result<Rootfs, RootfsError> {
     Ok(Rootfs {
-        root: overlay(bundle, userns)?,
+        root: clone_mount(&bundle.root_dir())?,
         submounts: prepare_steps(bundle, userns, |_| true)?,
         empty: empty_dir(bundle)?,
     })
 }
 
-/// Prepares the mounts of a restored container that must wait until all its files have been received: the
-/// overlayfs root, whose upper directory is written until then, and the volumes.
-pub(crate) fn prepare_late(
+/// Prepares the volumes of a restored container, which must have been received completely.
+pub(crate) fn prepare_volumes(
     bundle: &Bundle,
     userns: Option<BorrowedFd<'_>>,
-) -> Result<(OwnedFd, MountSteps), RootfsError> {
-    Ok((overlay(bundle, userns)?, prepare_steps(bundle, userns, MountPlan::is_volume)?))
+) -> Result<MountSteps, RootfsError> {
+    prepare_steps(bundle, userns, MountPlan::is_volume)
 }
 
-/// Prepares the mounts of a restored container that [`prepare_late`] does not cover, and the empty directory
-/// that is mounted over masked paths.
+/// Prepares the mounts of a restored container whose contents don't migrate, and the empty directory that
+/// is mounted over masked paths.
 pub(crate) fn prepare_early(
     bundle: &Bundle,
     userns: Option<BorrowedFd<'_>>,
 ) -> Result<(MountSteps, OwnedFd), RootfsError> {
-    let steps = prepare_steps(bundle, userns, |plan| !plan.is_volume())?;
+    let steps = prepare_steps(bundle, userns, |plan| !plan.is_volume() && plan.kind != MountKind::Tmpfs)?;
     Ok((steps, empty_dir(bundle)?))
 }
 
-/// Returns the mount points of the container's volumes, in the order of [`prepare_late`].
+/// Returns the mount points of the container's volumes, in the order of [`prepare_volumes`].
 pub(crate) fn volumes(bundle: &Bundle) -> Result<Vec<PathBuf>, RootfsError> {
     let plans = plan_mounts(bundle.spec.mounts().as_deref().unwrap_or_default())?;
     Ok(plans.into_iter().filter(MountPlan::is_volume).map(|plan| plan.destination).collect())
@@ -163,7 +161,12 @@ fn prepare_mount(
             bind(bundle.cgroup.v2_dir()?, BindOptions::default(), MountAttr::set(NOSUID_NODEV_NOEXEC))?
         }
         MountKind::Cgroup => return cgroup_mounts(&bundle.cgroup, &plan, owner, steps),
-        MountKind::Tmpfs => tmpfs(&plan.destination, &plan.data, plan.attributes, owner)?,
+        MountKind::Tmpfs => {
+            let own = bundle.filesystems().into_iter().find(|own| own.tmpfs.as_ref() == Some(&plan));
+            clone_mount(
+                &own.ok_or(Errno::NOENT).path_context("find the tmpfs for", &plan.destination)?.mount,
+            )?
+        }
         MountKind::Devices => devices(bundle, &plan)?,
         MountKind::Bind { source, options } => {
             bind(source, *options, idmapped(plan.attributes, userns.filter(|_| options.idmapped)))?
@@ -183,18 +186,23 @@ pub(crate) fn overlay(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result
     };
     let lower = |path: &PathBuf| layer(path, idmapped(libc::MOUNT_ATTR_RDONLY, userns));
     let layers = bundle.layers.iter().map(lower).collect::<Result<Vec<_>, RootfsError>>()?;
-    let writable = layer(&bundle.writable_dir, idmapped(0, userns))?;
+    let writable = layer(&bundle.writable_layer().files(), idmapped(0, userns))?;
     Ok(Overlay { layers, writable, owner: bundle.root_id() }.mount()?)
 }
 
 /// Opens the overlay's upper directory through a read-only, `nodev` mount.
-pub(crate) fn open_upper(bundle: &Bundle) -> Result<OwnedFd, RootfsError> {
+pub(crate) fn open_upper(bundle: &Bundle) -> Result<OwnedFd, OsError> {
     let attr = MountAttr::set(libc::MOUNT_ATTR_RDONLY | NOSUID_NODEV_NOEXEC);
     bind(&bundle.upper_dir(), BindOptions::default(), attr)
 }
 
+/// Creates a detached copy of the mount at `path`, with the same flags.
+pub(crate) fn clone_mount(path: &Path) -> Result<OwnedFd, OsError> {
+    bind(path, BindOptions::default(), MountAttr::set(0))
+}
+
 /// Creates a detached bind mount of `path`.
-fn bind(path: &Path, options: BindOptions, attr: MountAttr) -> Result<OwnedFd, RootfsError> {
+fn bind(path: &Path, options: BindOptions, attr: MountAttr) -> Result<OwnedFd, OsError> {
     let depth = if options.recursive { OpenTreeFlags::AT_RECURSIVE } else { OpenTreeFlags::empty() };
     let resolve = if options.no_symlinks { ResolveFlags::NO_SYMLINKS } else { ResolveFlags::empty() };
     let source = openat2(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve);
@@ -221,7 +229,7 @@ fn idmapped(set: u64, userns: Option<BorrowedFd<'_>>) -> MountAttr {
 }
 
 /// Creates a detached tmpfs, owned by `owner` unless `data` sets another owner.
-fn tmpfs(
+pub(crate) fn tmpfs(
     destination: &Path,
     data: &[(String, Option<String>)],
     attributes: u64,

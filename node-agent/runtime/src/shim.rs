@@ -40,7 +40,7 @@ use create::StartGate;
 use dray_linux::error::{OsContext, OsError};
 use output::ContainerIo;
 use paging::Paging;
-use restore::PendingRestore;
+use restore::{PendingRestore, SharedFiles};
 use timer::Timer;
 
 /// Maximum number of accepted connections that have not sent their request yet.
@@ -77,6 +77,8 @@ struct Shim {
     output: Option<ContainerIo>,
     /// A prepared restore that is waiting for its checkpoint data.
     prepared: Option<PendingRestore>,
+    /// Set if the container is restored on its original's own mounts.
+    shared: Option<SharedFiles>,
     /// A pidfd of the CRIU process, while a restore is in progress.
     restoring: Option<OwnedFd>,
     /// The agent's answer to the CRIU hook that is waiting: whether the restore may proceed.
@@ -155,6 +157,7 @@ impl Shim {
             gate: None,
             output: None,
             prepared: None,
+            shared: None,
             restoring: None,
             restore_verdict: None,
             paging: Paging::default(),

@@ -132,6 +132,9 @@ pub struct ShimState {
     pub paused: bool,
     /// The restore hook at which CRIU is waiting for the agent's reply.
     pub held: Option<RestoreHook>,
+    /// Set while a restored container lacks its file locks: a file that exists until its original has
+    /// released them. See [`crate::Container::take_locks`].
+    pub locks_after: Option<PathBuf>,
     /// Whether a restored container is still loading memory pages. It may run meanwhile, but cannot be
     /// migrated again.
     pub loading_pages: bool,
@@ -159,6 +162,7 @@ impl ShimState {
             fenced: false,
             paused: false,
             held: None,
+            locks_after: None,
             loading_pages: false,
             verified_us: 0,
             created_at_ms: None,

@@ -1,10 +1,18 @@
 //! Tests that migrate containers between nodes with the real CRIU.
 
 mod forged;
+mod identity;
+#[path = "../../checkpoint/tests/mapping/mod.rs"]
+mod mapping;
 #[path = "../../checkpoint/tests/memory/mod.rs"]
 mod memory;
+#[path = "../../checkpoint/tests/mutator/mod.rs"]
+mod mutator;
 mod node;
 mod terminals;
+#[path = "../../checkpoint/tests/tree/mod.rs"]
+#[expect(clippy::unwrap_used, reason = "a panic is how a test fails")]
+mod tree;
 
 use std::cell::Cell;
 use std::os::unix::fs::symlink;
@@ -21,7 +29,6 @@ use container_checkpoint::{
 };
 use container_runtime::{
     Adopted, Bundle, Container, ContainerEvents, ContainerPhase, RestoreHook, RestoreParams, ShimEvent,
-    ShimState,
 };
 use dray_linux::clock::boot_ms;
 use nix::sys::signal::{Signal, kill};
@@ -77,6 +84,7 @@ fn dump_excluding_memory(
     let spec = DumpSpec {
         shares: None,
         checksums: false,
+        stable_devices: Vec::new(),
         init: state.init.expect("init").pid,
         freezer: Freezer::at(bundle.cgroup.freezer_dir().expect("a freezer")).expect("freezer"),
         images: checkpoint.images(),
@@ -113,15 +121,12 @@ fn copy(from: PathBuf, to: PathBuf) {
     assert!(done.success());
 }
 
-/// Stands in for the agent's file transfer: copies the upper directory and writes a file to the staged
-/// `/dev/shm`.
-fn transfer_files(from: &Bundle, to: &Bundle, state: &ShimState) {
-    std::fs::create_dir_all(to.upper_dir()).expect("mkdir");
+/// Stands in for the agent's file transfer: copies the upper directory and writes a file to `/dev/shm`.
+fn transfer_files(node: &Node, from: &Bundle, to: &Bundle) {
+    node.runtime.mount_for_restore(to, &[]).expect("mount");
     copy(from.upper_dir(), to.upper_dir());
-    let shm = state.externals.iter().find(|external| external.path.ends_with("shm")).expect("/dev/shm");
-    let staged = shm.staged.as_ref().expect("staged").strip_prefix("/").expect("absolute");
-    let seen = PathBuf::from(format!("/proc/{}/root", state.shim.pid)).join(staged);
-    std::fs::write(seen.join("carried"), "yes").expect("write");
+    std::fs::write(to.filesystems()[1].files.join("carried"), "yes").expect("write");
+    node.runtime.complete_filesystems(to).expect("complete");
 }
 
 fn wait_for_hook(events: &mut ContainerEvents, wanted: RestoreHook) -> i32 {
@@ -151,7 +156,7 @@ fn prepare(node: &Node, from: &Bundle, to: &Bundle, checkpoint: &Checkpoint) -> 
     let container = node.runtime.prepare_restore(to, &checkpoint.restore_params()).expect("prepare");
     let state = container.status().expect("status");
     assert_eq!(state.phase, ContainerPhase::Prepared);
-    transfer_files(from, to, &state);
+    transfer_files(node, from, to);
     container
 }
 

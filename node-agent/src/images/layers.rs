@@ -232,7 +232,12 @@ impl Peer {
 
 fn explain_full_disk(error: anyhow::Error) -> anyhow::Error {
     let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>());
-    let is_full =
-        causes.any(|cause| matches!(cause.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded));
+    // A layer's file system turns read-only if its image can't grow.
+    let is_full = causes.any(|cause| {
+        matches!(
+            cause.kind(),
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::ReadOnlyFilesystem
+        )
+    });
     if is_full { anyhow!("the node's disk is full: {FREE_SPACE_HINT} ({error:#})") } else { error }
 }

@@ -22,7 +22,7 @@ pub(crate) fn first_generation() -> Result<SeedFile> {
 }
 
 /// Writes a new random ID to each container's `/.dray-generation`, so that applications can detect the
-/// restore. The containers' files must already be extracted from the checkpoint, but not mounted yet.
+/// restore. The containers' files must already be extracted from the checkpoint, but not in use yet.
 pub(crate) fn next_generation(machine: &Machine, id: &InstanceId) -> Result<()> {
     for member in list_containers(machine, id)? {
         let (file, new) = (upper_dir(machine, &member).join(GENERATION_FILE), new_id()?);

@@ -4,7 +4,7 @@ use super::ContainerName;
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, bail};
 use container_checkpoint::Freezer;
-use container_runtime::{AdoptError, Adopted, Cgroup, Container, ShimState};
+use container_runtime::{AdoptError, Adopted, Bundle, Cgroup, Container, ShimState};
 use dray_linux::error::OsError;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -42,6 +42,13 @@ impl Machine {
     /// The state that the container's shim last wrote to its state file.
     pub(crate) fn last_state(&self, id: &impl ContainerName) -> Result<Option<ShimState>, OsError> {
         self.runtime.last_state(&runtime_id(id))
+    }
+
+    /// The configuration with which the container was created.
+    pub(crate) fn bundle(&self, id: &impl ContainerName) -> Result<Bundle> {
+        self.runtime
+            .bundle(&runtime_id(id))
+            .with_context(|| format!("failed to read the configuration of {id}"))
     }
 
     pub(crate) fn freezer(&self, id: &impl ContainerName) -> Result<Freezer> {

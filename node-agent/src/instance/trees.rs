@@ -7,13 +7,31 @@ use crate::machine::Machine;
 use crate::transfer::Archive;
 use anyhow::{Context as _, Result};
 use container_checkpoint::files::TreeSender;
+use container_runtime::Filesystem;
+use container_volume::LayerDisk;
 use dray_model::ids::InstanceId;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
+/// The directory with a container's writable layer and its mounts.
+pub(crate) fn writable_dir(machine: &Machine, id: &impl ContainerName) -> PathBuf {
+    machine.instance_dir(id).join("writable")
+}
+
+pub(crate) fn writable_layer(machine: &Machine, id: &impl ContainerName) -> LayerDisk {
+    LayerDisk::at(writable_dir(machine, id))
+}
+
+/// Returns the archive that transfers one of a container's file systems.
+pub(crate) fn archive_of(member: &InstanceContainer, filesystem: &Filesystem) -> Archive {
+    let archive =
+        if filesystem.is_root() { Archive::Files } else { Archive::Tmpfs(filesystem.destination.clone()) };
+    archive.for_container(member.secondary_name())
+}
+
 /// The overlayfs upper directory, which holds everything a container has written to its root filesystem.
 pub(crate) fn upper_dir(machine: &Machine, id: &impl ContainerName) -> PathBuf {
-    machine.instance_dir(id).join("writable").join("upper")
+    writable_layer(machine, id).files().join("upper")
 }
 
 /// The writable layers of a task's unfinished containers, each with the ID of the archive that transfers it

@@ -12,11 +12,11 @@ pub(crate) mod fill;
 
 use crate::files::PathContext as _;
 use crate::handle::NodeHandle;
-use crate::machine::{Machine, private_dir};
+use crate::machine::{Machine, any_loop_minor, private_dir};
 use anyhow::{Context as _, Result, bail, ensure};
 use container_runtime::{Mount, bind_exclusive, remove_tree};
 use container_volume as volume;
-use container_volume::{GrowError, Provisioning, VolumeIoError};
+use container_volume::{AttachError, GrowError, LoopDevice, MountError, Provisioning, VolumeIoError};
 use dray_model::VolumeDir;
 use dray_model::assignment::{TaskAssignment, VolumeAssignment};
 use dray_model::ids::InstanceId;
@@ -76,10 +76,17 @@ impl LocalVolume {
         }))
     }
 
-    /// Mounts the volume, creating the mount point if necessary.
-    pub(crate) fn mount(&self) -> Result<()> {
-        std::fs::create_dir_all(self.mount_point()).failed_to("create", &self.mount_point())?;
-        Ok(volume::mount_as(self.provisioning, &self.image(), &self.mount_point())?)
+    /// Mounts the volume unless it is mounted. Its loop device gets the number `minor`, if that is free.
+    fn mount(&self, minor: u32) -> Result<(), MountError> {
+        if self.is_mounted() {
+            return Ok(());
+        }
+        self.mount_on(&attach_volume(&self.image(), minor)?)
+    }
+
+    /// Mounts the volume from the loop device that its image is attached to.
+    pub(crate) fn mount_on(&self, device: &LoopDevice) -> Result<(), MountError> {
+        volume::mount_device(device, self.provisioning, &self.image(), &self.mount_point())
     }
 
     /// If the volume was a replica until now, completes or rolls back a replicated snapshot that was
@@ -111,12 +118,21 @@ impl LocalVolume {
     }
 
     /// Mounts the volume, first creating an empty filesystem if none exists.
-    pub(crate) fn create_and_mount(&self, size_bytes: u64) -> Result<()> {
+    fn create_and_mount(&self, size_bytes: u64, minor: u32) -> Result<()> {
         private_dir(&self.dir)?;
         if !self.image().exists() {
             volume::create(&self.image(), size_bytes)?;
         }
-        self.mount()
+        std::fs::create_dir_all(self.mount_point()).failed_to("create", &self.mount_point())?;
+        Ok(self.mount(minor)?)
+    }
+}
+
+/// Attaches a volume's image to the loop device `minor`, or to another if that one is taken.
+pub(crate) fn attach_volume(image: &Path, minor: u32) -> Result<LoopDevice, AttachError> {
+    match LoopDevice::ensure_at(image, minor) {
+        Err(AttachError::Taken { .. }) => LoopDevice::ensure_at(image, any_loop_minor()),
+        attached => attached,
     }
 }
 
@@ -209,10 +225,10 @@ pub(crate) fn open_volumes(
     if contents != VolumeContents::InUse {
         link(machine, id, &task.volumes)?;
     }
-    for volume in &task.volumes {
+    for (volume, index) in task.volumes.iter().zip(0..) {
         let local = local_volume(machine, &volume.dir);
         let opened = match contents {
-            VolumeContents::Local => open(&local, volume),
+            VolumeContents::Local => open(&local, volume, machine.loop_minor(task.devices, index)),
             VolumeContents::InUse if local.is_mounted() => Ok(()),
             VolumeContents::InUse => Err(anyhow::anyhow!("volume is not mounted")),
             VolumeContents::Incoming => local.clear(),
@@ -237,7 +253,7 @@ pub(crate) fn open_volumes(
 
 /// Mounts a volume, creating it if it is new. A previously used volume that is missing is an error and is
 /// never recreated empty.
-fn open(local: &LocalVolume, volume: &VolumeAssignment) -> Result<()> {
+fn open(local: &LocalVolume, volume: &VolumeAssignment, minor: u32) -> Result<()> {
     local.finish_replication()?;
     ensure!(
         local.image().exists() || !volume.used,
@@ -246,10 +262,10 @@ fn open(local: &LocalVolume, volume: &VolumeAssignment) -> Result<()> {
         `clusterctl delete volume` instead",
         local.image().display()
     );
-    local.create_and_mount(volume.size_bytes)?;
+    local.create_and_mount(volume.size_bytes, minor)?;
     match grow(local, volume.size_bytes) {
         // Some kernels don't support online resizing.
-        Err(GrowError::Refused { .. }) => match grow_unmounted(local, volume.size_bytes) {
+        Err(GrowError::Refused { .. }) => match grow_unmounted(local, volume.size_bytes, minor) {
             Ok(()) => Ok(std::fs::remove_file(local.resize_marker())?),
             // The task can run with the old size, and the next start retries the resize.
             Err(GrowError::Tool { message, .. }) => {
@@ -302,10 +318,10 @@ fn grow(local: &LocalVolume, size_bytes: u64) -> Result<(), GrowError> {
 }
 
 /// Resizes a volume offline and remounts it. The volume's task must not be running.
-fn grow_unmounted(local: &LocalVolume, size_bytes: u64) -> Result<(), GrowError> {
+fn grow_unmounted(local: &LocalVolume, size_bytes: u64, minor: u32) -> Result<(), GrowError> {
     volume::unmount(&local.mount_point())?;
     let grown = volume::grow_unmounted(&local.image(), size_bytes);
-    volume::mount_as(local.provisioning, &local.image(), &local.mount_point())?;
+    local.mount(minor)?;
     grown
 }
 
@@ -329,6 +345,7 @@ pub(crate) fn close_volumes(machine: &Machine, id: &InstanceId) -> Result<()> {
         if !local.exists() {
             local.remove()?;
         }
+        LoopDevice::remove_unused();
     }
     let dir = links_dir(machine, id);
     remove_tree(&dir).failed_to("remove", &dir)

@@ -8,6 +8,7 @@ use super::Lifecycle;
 use super::sandbox::{confine, id_map, resolve_seed_paths};
 use crate::instance::{
     InstanceContainer, VolumeContents, cpu_shares, fill_volumes, first_generation, open_volumes, runtime_id,
+    writable_dir,
 };
 use crate::machine::{Config, Machine, mounted_share};
 use anyhow::{Context as _, Result, bail, ensure};
@@ -48,6 +49,7 @@ pub(super) async fn bundle(
     let (secrets, fetched) =
         (lifecycle.secrets.clone(), lifecycle.secrets.fetch(id, task, &container).await?);
     let (instance, own_id, task) = (runtime_id(member), id.clone(), task.clone());
+    let writable_dir = writable_dir(&lifecycle.machine, member);
     let make = move |machine: &Machine| {
         let image = image_config(machine, image.as_ref())?;
         let user =
@@ -83,7 +85,9 @@ pub(super) async fn bundle(
             user,
             idmap,
             layers,
-            writable_dir: machine.runtime.instance_dir(&instance).join("writable"),
+            writable_dir,
+            writable_bytes: machine.limits.container_files_bytes,
+            device_minors: machine.anonymous_minors(task.devices),
             cgroup,
             role: ContainerRole::Standalone,
             logs: LogLimits::default(),

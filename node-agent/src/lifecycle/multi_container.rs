@@ -234,7 +234,7 @@ fn recorded_state(machine: &Machine, id: &impl ContainerName) -> Option<ShimStat
 /// One run of a container, as seen by its watcher thread. A restarted container reuses the name, so a late
 /// watcher must check that its run is still current.
 pub(super) struct ContainerRun {
-    lifecycle: Lifecycle,
+    pub(super) lifecycle: Lifecycle,
     member: InstanceContainer,
     id: InstanceId,
     pub(super) is_multi_container: bool,

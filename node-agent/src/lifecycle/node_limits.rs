@@ -1,19 +1,20 @@
 //! Enforces the node's resource limits on containers.
 //!
-//! The kernel enforces the memory and process limits. Disk limits would need quotas, which most filesystems
-//! are mounted without. So the agent polls the free space, measures the containers when it shrinks, and
-//! evicts any that has written too much.
+//! The kernel enforces the limits on memory, processes and each writable layer. Those layers take their
+//! space from the node's disk as they grow. So the agent polls the free space, and evicts a container that
+//! fills the disk, or whose layer has lost writes.
 
 use super::Lifecycle;
 use super::bundle::cpu_quota;
 use super::multi_container::KILL_TIMEOUT;
 use super::watch::lost_exit;
-use crate::instance::{InstanceContainer, live, record_exit_cause, upper_dir, written_bytes};
+use crate::instance::{InstanceContainer, live, record_exit_cause, writable_layer};
 use crate::machine::Machine;
 use agent_core::disk::{DiskLimits, DiskUsage};
 use agent_core::multi_container::ExitCause;
 use anyhow::{Result, anyhow, ensure};
 use container_runtime::{ContainerPhase, remove_tree};
+use std::os::unix::fs::MetadataExt as _;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
@@ -24,14 +25,16 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(60);
 /// After a disk usage scan, the agent sleeps for this multiple of the scan's duration.
 const MEASURE_BACKOFF_FACTOR: u32 = 4;
 
+const FAILED_LAYER: &str =
+    "killed because writes outside its volumes were lost: the node's disk was full or has failed";
+
 /// Identifies one run of a container by its name and creation time.
 type RunId = (InstanceContainer, Option<u64>);
 
 /// Enforces the node's disk, memory, process and CPU limits for the lifetime of the agent.
 pub(crate) async fn enforce_node_limits(lifecycle: Lifecycle) {
     let bounds = &lifecycle.machine.limits;
-    let rules =
-        DiskLimits { container_bytes: bounds.container_files_bytes, reserve_bytes: bounds.reserve.bytes };
+    let rules = DiskLimits { reserve_bytes: bounds.reserve.bytes };
     let mut before = DiskUsage { free_bytes: 0, written_bytes: [].into() };
     loop {
         let started = Instant::now();
@@ -58,18 +61,17 @@ async fn enforce(
     before: &DiskUsage<RunId>,
 ) -> Result<DiskUsage<RunId>> {
     let assignment = lifecycle.node.assignment();
-    let scan = lifecycle.machine.blocking(move |machine| {
+    let scanned = lifecycle.machine.blocking(move |machine| {
         limit_parent_cgroup(machine);
         let tasks = assignment.tasks.values();
         let members = tasks.flat_map(|task| InstanceContainer::containers(&task.instance(), task));
-        let measure = |(member, _)| Some((run_of(machine, &member)?, written_bytes(machine, &member)));
-        Ok(DiskUsage {
-            free_bytes: machine.limits.reserve.free_bytes()?,
-            written_bytes: members.filter_map(measure).collect(),
-        })
+        scan(machine, members.map(|(member, _)| member))
     });
-    let mut now = scan.await?;
-    let offenders = rules.offenders(before, &now);
+    let (mut now, failed) = scanned.await?;
+
+    let offenders =
+        failed.iter().map(|run| (run, FAILED_LAYER.to_owned())).chain(rules.offender(before, &now));
+    let offenders: Vec<_> = offenders.collect();
     let mut freed_bytes = 0;
     for (run, reason) in offenders {
         let own = run.clone();
@@ -82,6 +84,28 @@ async fn enforce(
     }
     now.free_bytes = now.free_bytes.saturating_add(freed_bytes);
     Ok(now)
+}
+
+/// Measures the containers' writable layers, and lists those that have failed.
+fn scan(
+    machine: &Machine,
+    members: impl Iterator<Item = InstanceContainer>,
+) -> Result<(DiskUsage<RunId>, Vec<RunId>)> {
+    let mut usage = DiskUsage { free_bytes: machine.limits.reserve.free_bytes()?, written_bytes: [].into() };
+    let mut failed = Vec::new();
+
+    for member in members {
+        // A container that is being created or removed has neither.
+        let layer = writable_layer(machine, &member);
+        let (Some(run), Ok(image)) = (run_of(machine, &member), layer.image().metadata()) else { continue };
+
+        if layer.has_failed().unwrap_or(false) {
+            failed.push(run.clone());
+        }
+        usage.written_bytes.insert(run, image.blocks() * 512);
+    }
+
+    Ok((usage, failed))
 }
 
 /// Sets the limits of the parent cgroup of all containers. Called periodically, because systemd resets a
@@ -137,6 +161,12 @@ fn evict(machine: &Machine, run: &RunId, reason: String) -> Result<()> {
     }
     tracing::warn!(instance = %member, "removing the evicted container's files: {reason}");
     // A restored container's shim keeps the root filesystem mounted, which would pin the files on disk.
+    let shim = container.shim()?;
     container.release()?;
-    Ok(remove_tree(&upper_dir(machine, member))?)
+    shim.map(|shim| shim.wait(KILL_TIMEOUT)).transpose()?;
+
+    let bundle = machine.bundle(member)?;
+    // Unmounting would first write the files that are still in memory. A failed layer is read-only.
+    let _removed = remove_tree(&bundle.upper_dir());
+    Ok(machine.runtime.remove_filesystems(&bundle)?)
 }

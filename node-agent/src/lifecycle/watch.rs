@@ -3,7 +3,8 @@
 
 use super::Lifecycle;
 use super::multi_container::{ContainerRun, task_exit};
-use crate::instance::InstanceContainer;
+use crate::instance::{InstanceContainer, runtime_id};
+use crate::machine::Machine;
 use agent_core::InstanceEvent;
 use agent_core::backoff::is_stable;
 use anyhow::{Context as _, Result};
@@ -83,9 +84,20 @@ pub(super) fn listen(
             // come.
             drop(sender);
             on_exit(&run, ended);
+            free_tmpfs_mounts(run.lifecycle.machine.clone(), member);
         })
         .context("failed to spawn the container watcher thread")?;
     Ok(receiver)
+}
+
+/// Frees an exited container's memory on a worker thread, because the watcher's stack is too small.
+fn free_tmpfs_mounts(machine: Machine, member: InstanceContainer) {
+    tokio::task::spawn_blocking(move || {
+        if let Err(error) = machine.runtime.free_tmpfs_mounts(&runtime_id(&member)) {
+            let error = anyhow::Error::from(error);
+            tracing::warn!(instance = %member, "failed to free the container's tmpfs mounts: {error:#}");
+        }
+    });
 }
 
 /// Handles the events of a container's shim until the container exits. Returns the exit status, and the

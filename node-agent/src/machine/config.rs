@@ -91,6 +91,10 @@ pub(crate) struct Config {
     /// The file whose contents change with each boot.
     #[serde(default = "default_boot_id_file")]
     pub(crate) boot_id_file: PathBuf,
+    /// Whether nodes on this kernel share a migrating task's mounts instead of copying its files. Such nodes
+    /// trust each other with all of their files.
+    #[serde(default)]
+    pub(crate) hand_over_mounts: bool,
     /// Whether this node's tasks may connect to non-Dray services on the cluster's nodes, such as a database.
     #[serde(default)]
     pub(crate) open_nodes: bool,
@@ -229,6 +233,11 @@ impl Config {
     pub(crate) fn load(path: &Path) -> Result<Config> {
         let text = std::fs::read_to_string(path).failed_to("read", path)?;
         Config::parse(&text).with_context(|| format!("invalid configuration in {}", path.display()))
+    }
+
+    /// Whether other nodes run on this node's kernel, as in a local cluster.
+    pub(crate) fn shares_kernel(&self) -> bool {
+        self.boot_id_file != default_boot_id_file()
     }
 
     pub(crate) fn boot_id(&self) -> Result<String> {

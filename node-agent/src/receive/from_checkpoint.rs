@@ -2,6 +2,7 @@
 //! a migration's source node were sending it.
 
 use super::MigrationTarget;
+use super::filesystems::{IncomingFilesystems, find_taken_device};
 use super::inbox::Inbox;
 use super::release::{RELEASE_RETRY_DELAY, exit_status, try_release};
 use super::requirements::check_requirements;
@@ -10,21 +11,27 @@ use super::stream::receive_all;
 use super::unpack::IncomingTask;
 use crate::checkpoint::{CheckpointChain, ensure_chain};
 use crate::clock::Stopwatch;
-use crate::instance::next_generation;
+use crate::instance::{TaskDemand, next_generation};
 use crate::lifecycle::prepare;
 use crate::machine::{Machine, blocking};
+use agent_core::identity::{FileIdentity, Renumbering};
 use anyhow::{Context as _, Result, anyhow, ensure};
-use container_checkpoint::preflight::TargetRequirements;
 use container_checkpoint::restore::TcpRestoreMode;
 use dray_model::assignment::TaskAssignment;
-use dray_model::ids::{CheckpointName, InstanceId};
+use dray_model::ids::{CheckpointName, InstanceId, TaskId};
 use dray_model::migration::Side;
+use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 /// Number of messages to read ahead from the checkpoint file.
 const READ_AHEAD_MESSAGES: usize = 4;
+
+/// How long a restore waits for the task's stopped instance to release its device numbers, and the
+/// interval at which it looks.
+const DEVICE_TIMEOUT: Duration = Duration::from_secs(3);
+const DEVICE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Restores a checkpoint and resumes the container. This node must own the task.
 pub(crate) async fn restore_checkpoint(
@@ -35,14 +42,20 @@ pub(crate) async fn restore_checkpoint(
 ) -> Result<()> {
     let files = ensure_chain(&target.checkpoints, checkpoint).await?;
     let file = blocking(move || CheckpointChain::open(&files)).await?;
-    let needs = check(&target.machine, &file)?;
+    let TaskDemand { needs, mut identity, .. } = check(&target.machine, &file)?;
+    let assignment = target.node.assignment();
+    let workload = assignment.workloads.get(&id.task.workload);
+    identity.allows_renumbering =
+        workload.is_some_and(|workload| workload.spec.migration.allow_file_renumbering);
+
     prepare(&target.lifecycle, id, task, TcpRestoreMode::Close).await?;
     let mut ready = PreparedRestore::new(target, id, task, registered).await?;
     // Sockets may be bound to the address of the checkpointed task.
     ready.secondary_ip = Some(file.header().subject.ip).filter(|ip| *ip != task.ip);
     let (ip, volumes, previous_first_id) = (task.ip, task.volumes.clone(), Some(file.header().first_id));
-    let incoming = IncomingTask { id: id.clone(), ip, previous_first_id, needs, volumes, verify: None };
-    let inbox = Inbox::new(target, incoming);
+    let incoming =
+        IncomingTask { id: id.clone(), ip, previous_first_id, needs, identity, volumes, verify: None };
+    let inbox = open_inbox(target, incoming, &file.header().subject.task).await?;
     if let Err(error) = replay_and_restore((&target.machine, id), &mut ready, inbox, file).await {
         ready.abort().await;
         return Err(error);
@@ -61,11 +74,43 @@ pub(crate) async fn restore_checkpoint(
 }
 
 /// Parses the checkpoint's requirements. Fails if this node doesn't meet them.
-fn check(machine: &Machine, file: &CheckpointChain) -> Result<TargetRequirements> {
-    let (needs, unmet) = check_requirements(machine, &serde_json::to_vec(&file.header().needs)?)?;
+fn check(machine: &Machine, file: &CheckpointChain) -> Result<TaskDemand> {
+    let (demand, unmet) = check_requirements(machine, &serde_json::to_vec(&file.header().needs)?)?;
     let unmet: Vec<_> = unmet.iter().map(ToString::to_string).collect();
     ensure!(unmet.is_empty(), "checkpoint cannot be restored on this node: {}", unmet.join("; "));
-    Ok(needs)
+    Ok(demand)
+}
+
+/// Creates the task's file systems. They get their former device numbers if it is the `original` task.
+async fn open_inbox(target: &MigrationTarget, task: IncomingTask, original: &TaskId) -> Result<Inbox> {
+    let id = task.id.clone();
+    let is_copy = id.task != *original;
+    let create = move |machine: &Machine| {
+        let renumbering =
+            if is_copy { Some(Renumbering::Copy) } else { await_devices(machine, &task.identity)? };
+        IncomingFilesystems::create(machine, &task, renumbering).map(|files| (task, files))
+    };
+    let (task, files) = target.lifecycle.run_tracked(&id, create).await?;
+
+    if let Some(why) = task.identity.admit(files.renumbering)?
+        && !is_copy
+    {
+        let message = format!("the task's files have other device or inode numbers now, because {why}");
+        target.node.warn(Some(&id.task), "FilesRenumbered", message);
+    }
+    Ok(Inbox::new(target, task, files))
+}
+
+/// Waits until the task's device numbers are free, or returns one that stays taken.
+fn await_devices(machine: &Machine, identity: &FileIdentity) -> Result<Option<Renumbering>> {
+    let deadline = Instant::now() + DEVICE_TIMEOUT;
+    loop {
+        let taken = find_taken_device(machine, identity)?;
+        if taken.is_none() || Instant::now() > deadline {
+            return Ok(taken);
+        }
+        std::thread::sleep(DEVICE_POLL_INTERVAL);
+    }
 }
 
 async fn replay_and_restore(

@@ -8,12 +8,13 @@
 //! Worker threads do the writing, each fed by a bounded queue. A worker that fails closes its queue, and the
 //! error surfaces on the next send to that queue.
 
+use super::filesystems::IncomingFilesystems;
 use super::requirements::check_grown_memory;
 use super::store::{PageWriter, StoreCommand};
 use super::unpack::{ArchiveDestination, IncomingTask, UnpackedArchive, unpack_round};
 use super::{MigrationTarget, contents};
 use crate::clock::Stopwatch;
-use crate::instance::{trees, volumes};
+use crate::instance::trees;
 use crate::machine::Machine;
 use crate::transfer::{
     ARCHIVE_QUEUE_CAPACITY, Archive, ArchivePart, ArchiveReader, TaskMetadata, TreeChecksums, payload,
@@ -21,7 +22,6 @@ use crate::transfer::{
 use anyhow::{Context as _, Result, bail, ensure};
 use container_checkpoint::files::sync;
 use container_checkpoint::pages::{PageStore, SealedStore};
-use dray_model::ids::InstanceId;
 use dray_model::spec::Verification;
 use dray_proto::internal::{MigrateChunk, MigrateRequest};
 use std::collections::BTreeMap;
@@ -41,8 +41,7 @@ pub(crate) struct Inbox {
     open: BTreeMap<String, ArchiveWorker>,
     /// Archives of the migrating task whose last chunk has been received, but may not be written to disk yet.
     finishing: Vec<ArchiveWorker>,
-    /// Where each of the migrating task's file archives is written, kept from one pre-copy round to the next.
-    files: BTreeMap<Archive, ArchiveDestination>,
+    files: IncomingFilesystems,
     metadata: Option<TaskMetadata>,
     checksums: Option<TreeChecksums>,
     page_writer: Option<PageWriter>,
@@ -59,14 +58,14 @@ pub(crate) struct ReceivedTask {
 }
 
 impl Inbox {
-    pub(crate) fn new(target: &MigrationTarget, incoming: IncomingTask) -> Inbox {
+    pub(super) fn new(target: &MigrationTarget, incoming: IncomingTask, files: IncomingFilesystems) -> Inbox {
         Inbox {
             target: target.clone(),
             incoming,
             bytes: 0,
             open: BTreeMap::new(),
             finishing: Vec::new(),
-            files: BTreeMap::new(),
+            files,
             metadata: None,
             checksums: None,
             page_writer: None,
@@ -93,7 +92,7 @@ impl Inbox {
                 "the migration source exceeded the limit of {OPEN_ARCHIVES_MAX} concurrent file archives"
             );
             let archive: Archive = chunk.archive.parse()?;
-            let files = self.files.remove(&archive);
+            let files = self.files.destinations.remove(&archive);
             let begun = ArchiveWorker::spawn(&self.target, &self.incoming, archive, files);
             self.open.insert(chunk.archive.clone(), begun);
         }
@@ -115,7 +114,12 @@ impl Inbox {
             Some(storing) => storing,
             None => {
                 self.target.machine.failpoint("target-receiving-pages").await?;
-                PageWriter::spawn(&self.target, &self.incoming.id, &self.incoming.needs)?
+                PageWriter::spawn(
+                    &self.target,
+                    &self.incoming.id,
+                    &self.incoming.needs,
+                    self.files.spares.clone(),
+                )?
             }
         };
         let taken = storing.put(command).await;
@@ -144,7 +148,7 @@ impl Inbox {
             match unpacking.join().await? {
                 UnpackedArchive::Metadata(metadata) => self.metadata = Some(metadata),
                 UnpackedArchive::Checksums(list) => self.checksums = Some(list),
-                UnpackedArchive::Files(files) => drop(self.files.insert(archive, files)),
+                UnpackedArchive::Files(files) => drop(self.files.destinations.insert(archive, files)),
             }
         }
         Ok(self.bytes)
@@ -158,7 +162,7 @@ impl Inbox {
         }
         let (machine, id) = (self.target.machine.clone(), self.incoming.id.clone());
         self.flushing = Some(tokio::task::spawn_blocking(move || {
-            // The directories don't exist yet in the first round.
+            // A container that has finished on the source has no directory.
             let flush = |(_, dir): (_, PathBuf)| if dir.exists() { Ok(sync(&dir)?) } else { Ok(()) };
             if let Err(error) = trees(&machine, &id).and_then(|trees| trees.into_iter().try_for_each(flush)) {
                 tracing::warn!(instance = %id, "failed to sync received files: {error:#}");
@@ -191,53 +195,31 @@ impl Inbox {
                 memory.insert(container, sealed);
             }
         }
+        files.finish_trees()?;
+        files.check_late_locks(&self.target.machine, &self.incoming.identity)?;
         clock.lap("receive");
         // If checksums are required but were not sent, an empty list makes verification fail.
         let required = (self.incoming.verify == Some(Verification::Contents)).then(TreeChecksums::new);
         if let Some(expected) = self.checksums.or(required) {
             let verify = move |machine: &Machine, id: &_| {
-                contents::verify(machine, id, &files, &expected).map(|()| files)
+                contents::verify(machine, id, &files.destinations, &expected).map(|()| files)
             };
             files = self.target.machine.blocking_for(&self.incoming.id, verify).await?;
             clock.lap("checksums");
         }
-        super::unpack::link_deleted_files(&self.target.machine, &self.incoming.id, &memory)?;
+        files.complete_roots(&self.target.machine, &memory)?;
         if !self.incoming.volumes.is_empty() {
-            let complete = move |machine: &Machine, id: &_| complete_volumes(machine, id, files);
-            self.target.machine.blocking_for(&self.incoming.id, complete).await?;
+            let complete =
+                move |machine: &Machine, id: &_| files.complete_volumes(machine, id).map(|()| files);
+            files = self.target.machine.blocking_for(&self.incoming.id, complete).await?;
             clock.lap("volumes");
         }
+        // Closing the unused spare files deletes them, which the frozen task needn't wait for.
+        self.target.lifecycle.workers.spawn(&self.incoming.id, move || drop(files));
         self.target.machine.failpoint("target-sealed").await?;
         let metadata = self.metadata.context("the migration source sent no task metadata")?;
         Ok(ReceivedTask { metadata, memory })
     }
-}
-
-/// Syncs a migrating task's received volumes to disk and mounts them. Data that the task fsynced on the
-/// source node must not exist only in this node's page cache.
-fn complete_volumes(
-    machine: &Machine,
-    id: &InstanceId,
-    files: BTreeMap<Archive, ArchiveDestination>,
-) -> Result<()> {
-    for files in files.into_values() {
-        if let ArchiveDestination::Blocks(mut volume) = files {
-            volume.finish()?;
-        }
-    }
-    mount_volumes(machine, id)
-}
-
-/// Mounts the received volumes. Fails if a volume is missing.
-fn mount_volumes(machine: &Machine, id: &InstanceId) -> Result<()> {
-    for (name, local) in volumes(machine, id)? {
-        if local.incoming_image().exists() {
-            std::fs::rename(local.incoming_image(), local.image())?;
-        }
-        ensure!(local.image().exists(), "the source did not send volume {name}");
-        local.mount().with_context(|| format!("failed to mount volume {name}"))?;
-    }
-    Ok(())
 }
 
 /// A worker thread that writes one pre-copy round of an archive (file tree, volume or CRIU images) as it

@@ -9,6 +9,7 @@
 //! so that both sides report the same reason.
 
 use super::MigrationTarget;
+use super::filesystems::{IncomingFilesystems, mounts_to_take, why_devices_change};
 use super::inbox::Inbox;
 use super::requirements::check_requirements;
 use super::restore::PreparedRestore;
@@ -16,12 +17,13 @@ use super::stream::{SourceFailed, read_start, receive_all, respond};
 use super::unpack::IncomingTask;
 use crate::clock::Stopwatch;
 use crate::handle::{IncomingMigration, NodeMessage};
+use crate::instance::TaskDemand;
+use crate::machine::Machine;
 use crate::rpc::{ResponseSender, ResponseStream};
 use crate::transfer::versions;
 use agent_core::InstanceEvent;
 use agent_core::versions::{TransferPeer, VersionRange, negotiate};
-use anyhow::{Result, anyhow, ensure};
-use container_checkpoint::preflight::TargetRequirements;
+use anyhow::{Context as _, Result, anyhow, ensure};
 use dray_model::NodeName;
 use dray_model::ids::MigrationId;
 use dray_model::migration::{MigrationStep, Side};
@@ -39,8 +41,8 @@ pub(crate) async fn receive(
 ) -> Result<ResponseStream<MigrateResponse>, Status> {
     let (migration, start) = read_start(&mut requests).await?;
     let incoming = authorize(&target, migration, source).await?;
-    let needs = match check_compatibility(&target, &incoming, &start) {
-        Ok(needs) => needs,
+    let TaskDemand { needs, identity, .. } = match check_compatibility(&target, &incoming, &start) {
+        Ok(demand) => demand,
         Err(error) => {
             fail(&target, &incoming, &format!("{error:#}")).await;
             return Err(Status::failed_precondition(format!("{error:#}")));
@@ -50,9 +52,9 @@ pub(crate) async fn receive(
     tokio::spawn(async move {
         let (id, task) = (incoming.id.clone(), &incoming.migration.task);
         let (volumes, verify) = (task.volumes.clone(), Some(incoming.migration.params.verify));
-        let task = IncomingTask { id, ip: task.ip, previous_first_id: None, needs, volumes, verify };
-        let inbox = Inbox::new(&target, task);
-        match run_migration(&target, &incoming, inbox, requests, &responses).await {
+        let task =
+            IncomingTask { id, ip: task.ip, previous_first_id: None, needs, identity, volumes, verify };
+        match run_migration(&target, &incoming, task, requests, &responses).await {
             Ok(steps) => target.node.send_event(&incoming.id, InstanceEvent::Restored { steps }).await,
             Err(error) => {
                 tracing::warn!(instance = %incoming.id, "failed to receive migration: {error:#}");
@@ -75,7 +77,7 @@ fn check_compatibility(
     target: &MigrationTarget,
     incoming: &IncomingMigration,
     start: &MigrateStart,
-) -> Result<TargetRequirements> {
+) -> Result<TaskDemand> {
     ensure!(
         start.task == incoming.id.task.to_string(),
         "the source sent a task that does not belong to this migration"
@@ -83,15 +85,15 @@ fn check_compatibility(
     let source =
         TransferPeer { node: &incoming.migration.peer, supported: VersionRange::only(start.version) };
     negotiate(source, TransferPeer { node: &target.machine.config.name, supported: versions() })?;
-    let (needs, unmet) = check_requirements(&target.machine, &start.needs)?;
+    let (demand, unmet) = check_requirements(&target.machine, &start.needs)?;
     let unmet: Vec<_> = unmet.iter().map(ToString::to_string).collect();
     ensure!(unmet.is_empty(), "task cannot be migrated to this node: {}", unmet.join("; "));
-    let (there, here) = (needs.first_id, target.machine.config.first_id);
+    let (there, here) = (demand.needs.first_id, target.machine.config.first_id);
     ensure!(
         there == here,
         "task cannot be migrated to this node: `first_id` is {here} on the target and {there} on the source; restart the task instead"
     );
-    Ok(needs)
+    Ok(demand)
 }
 
 /// Asks the node's event loop to authorize an incoming migration. Any caller other than the migration's
@@ -115,7 +117,7 @@ async fn fail(target: &MigrationTarget, incoming: &IncomingMigration, message: &
 async fn run_migration(
     target: &MigrationTarget,
     incoming: &IncomingMigration,
-    inbox: Inbox,
+    task: IncomingTask,
     requests: Requests,
     responses: &ResponseSender<MigrateResponse>,
 ) -> Result<Vec<MigrationStep>> {
@@ -126,7 +128,7 @@ async fn run_migration(
     let _ = registered_tx.send(());
     let done = tokio::select! {
         // On cancellation, any partial work is removed along with the instance.
-        done = receive_and_restore(target, incoming, &mut ready, inbox, requests, responses) => done,
+        done = receive_and_restore(target, incoming, &mut ready, task, requests, responses) => done,
         () = incoming.cancel.cancelled() => Err(anyhow!("migration canceled")),
     };
     if done.is_err() {
@@ -139,10 +141,19 @@ async fn receive_and_restore(
     target: &MigrationTarget,
     incoming: &IncomingMigration,
     ready: &mut PreparedRestore,
-    inbox: Inbox,
+    task: IncomingTask,
     requests: Requests,
     responses: &ResponseSender<MigrateResponse>,
 ) -> Result<Vec<MigrationStep>> {
+    // The source waits for an answer before it freezes the task.
+    let cancel = incoming.cancel.clone();
+    let create = move |machine: &Machine| {
+        ensure!(!cancel.is_cancelled(), "migration canceled");
+        create_filesystems(machine, &task).map(|files| (task, files))
+    };
+    let (task, files) = target.lifecycle.run_tracked(&incoming.id, create).await?;
+    let inbox = Inbox::new(target, task, files);
+
     let mut clock = Stopwatch::start(Side::Target);
     let received = receive_all(inbox, ready, requests, responses, &mut clock).await?;
     respond(responses, migrate_response::Message::Received(true)).await;
@@ -152,4 +163,14 @@ async fn receive_and_restore(
     let take_over = crate::floating_ips::take_over(&target.machine, &incoming.migration);
     clock.split("verify", tokio::try_join!(ready.ensure_held(), take_over)?.0);
     Ok(clock.steps)
+}
+
+fn create_filesystems(machine: &Machine, task: &IncomingTask) -> Result<IncomingFilesystems> {
+    if let Some(mounts) = mounts_to_take(machine, &task.identity)? {
+        return IncomingFilesystems::take_over(machine, &task.id, mounts);
+    }
+
+    let files = IncomingFilesystems::create(machine, task, why_devices_change(machine, &task.identity)?)?;
+    task.identity.admit_migration(files.renumbering).context("task cannot be migrated to this node")?;
+    Ok(files)
 }

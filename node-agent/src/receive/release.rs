@@ -23,6 +23,10 @@ use tokio::time::timeout;
 
 /// Timeout for a restored container to reach the running state after it is told to resume.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long to wait for a source on this kernel to say that it has released its file locks, and the
+/// interval at which to look. A source that has rebooted says nothing.
+const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Delay between attempts to connect a container to the network.
 const CONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Delay before retrying to resume a restored container. Short, because its clients are waiting.
@@ -86,6 +90,9 @@ pub(super) async fn try_release(
         target.machine.failpoint("target-resuming").await?;
         let resume = move |machine: &Machine, id: &InstanceId| {
             restore_io_limits(machine, id);
+            if machine.config.hand_over_mounts {
+                take_locks(machine, id)?;
+            }
             // All containers resume together. The main container goes last: while it is still held, a
             // restarted agent releases all of them.
             let mut released = Vec::new();
@@ -123,6 +130,21 @@ pub(super) async fn try_release(
         tracing::warn!(instance = %id, "ignoring error after container resumed: {error:#}");
     }
     Ok(frozen_us)
+}
+
+/// Makes containers on their originals' mounts acquire their file locks, before any of them runs.
+fn take_locks(machine: &Machine, id: &InstanceId) -> Result<()> {
+    let deadline = Instant::now() + LOCK_RELEASE_TIMEOUT;
+    for member in active_containers(machine, id)? {
+        let (container, state) = live(machine, &member)?;
+        let Some(permit) = state.locks_after else { continue };
+
+        while permit.exists() && Instant::now() < deadline {
+            std::thread::sleep(LOCK_POLL_INTERVAL);
+        }
+        container.take_locks()?;
+    }
+    Ok(())
 }
 
 /// Unblocks the container's loopback interface, which stays blocked if the agent was killed during the

@@ -3,7 +3,7 @@
 use crate::instance::{TaskDemand, dump_free_bytes};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, ensure};
-use container_checkpoint::preflight::{Blocker, TargetCapacity, TargetRequirements, TargetResource};
+use container_checkpoint::preflight::{Blocker, TargetCapacity, TargetResource};
 use dray_model::node::is_older;
 use std::fmt;
 
@@ -11,7 +11,7 @@ use std::fmt;
 pub(crate) enum UnmetRequirement {
     /// The node lacks a feature or resource.
     Blocker(Blocker),
-    /// A container has written more than this node's limit, and would be killed after the migration.
+    /// A container has written more than this node's limit.
     WritableLayerTooLarge { written_bytes: u64, allowed_bytes: u64 },
 }
 
@@ -38,18 +38,20 @@ impl fmt::Display for UnmetRequirement {
 pub(crate) fn check_requirements(
     machine: &Machine,
     needs: &[u8],
-) -> Result<(TargetRequirements, Vec<UnmetRequirement>)> {
-    let TaskDemand { needs, written_bytes } =
+) -> Result<(TaskDemand, Vec<UnmetRequirement>)> {
+    let demand: TaskDemand =
         serde_json::from_slice(needs).context("failed to parse the task's requirements")?;
-    let mut offer = TargetCapacity::measure(&needs, &machine.config.data_dir, dump_free_bytes(machine)?)?;
+    let TaskDemand { ref needs, written_bytes, .. } = demand;
+    let mut offer = TargetCapacity::measure(needs, &machine.config.data_dir, dump_free_bytes(machine)?)?;
     offer.disk_bytes = offer.disk_bytes.saturating_sub(machine.limits.reserve.bytes);
     offer.memory_bytes = offer.memory_bytes.min(free_task_memory(machine)?);
     let mut unmet = needs.unmet(&offer);
     unmet.extend(older_criu(&machine.about.capabilities.criu, needs.criu.clone()));
     let allowed_bytes = machine.limits.container_files_bytes;
-    let files = (written_bytes > allowed_bytes)
+    // ext4 lets the metadata of a full layer exceed the limit slightly.
+    let files = (written_bytes - written_bytes / 32 > allowed_bytes)
         .then_some(UnmetRequirement::WritableLayerTooLarge { written_bytes, allowed_bytes });
-    Ok((needs, unmet.into_iter().map(UnmetRequirement::Blocker).chain(files).collect()))
+    Ok((demand, unmet.into_iter().map(UnmetRequirement::Blocker).chain(files).collect()))
 }
 
 /// Fails if an incoming task has grown, for example by forking, and no longer fits on this node.

@@ -148,6 +148,7 @@ impl PreparedRestore {
         if !received.memory.is_empty() {
             target.node.send_event(id, InstanceEvent::Filling).await;
         }
+        let _setup = target.machine.runtime.device_numbers().guard_setup();
         start_restore(&self.container, received.memory.remove(&0)).await?;
         fetch(target, id);
         let pid = wait_for_hook(&mut self.events, RestoreHook::SetupNamespaces).await?;

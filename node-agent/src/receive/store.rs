@@ -3,7 +3,7 @@
 
 use super::MigrationTarget;
 use super::budget::{MemoryReservation, max_transfer_bytes};
-use super::unpack::files_dir;
+use super::filesystems::SpareFiles;
 use crate::instance::{InstanceContainer, list_containers};
 use crate::machine::Machine;
 use crate::transfer::{Pages, STORE_QUEUE_CAPACITY, announced_memfd, container_and_pid, decode, ranges};
@@ -74,6 +74,7 @@ impl PageWriter {
         target: &MigrationTarget,
         id: &InstanceId,
         needs: &TargetRequirements,
+        spares: SpareFiles,
     ) -> Result<PageWriter> {
         let needs_bytes = needs.memory_bytes.saturating_add(needs.huge_bytes);
         let with_deleted_bytes = needs_bytes.saturating_add(needs.disk_bytes);
@@ -84,8 +85,13 @@ impl PageWriter {
         // whole task.
         let divided_bytes = share.bytes / containers / PAGE_BYTES * PAGE_BYTES;
         let store_bytes = if share.bytes >= needs_bytes { share.bytes } else { divided_bytes };
-        let mut memory =
-            TaskStores { stores: BTreeMap::new(), machine: target.machine.clone(), members, store_bytes };
+        let mut memory = TaskStores {
+            stores: BTreeMap::new(),
+            machine: target.machine.clone(),
+            members,
+            spares,
+            store_bytes,
+        };
         // The main container always gets a pager, which reports when the task has all of its memory.
         memory.store(0)?;
         let (commands, mut inbox) = mpsc::channel(STORE_QUEUE_CAPACITY);
@@ -130,6 +136,7 @@ struct TaskStores {
     stores: BTreeMap<u32, PageStore>,
     machine: Machine,
     members: Vec<InstanceContainer>,
+    spares: SpareFiles,
     /// Maximum bytes of received pages that each container's page store may keep in RAM. The rest spills to
     /// disk.
     store_bytes: u64,
@@ -158,17 +165,8 @@ impl TaskStores {
         let member = member.context("a memfd belongs to no container of the task")?;
         let cgroup = self.machine.cgroup(member);
         let cgroup = cgroup.memory_dir().context("a memfd's container has no memory cgroup")?;
-        let dir_of = |mount: &Path| {
-            // The writable layer may not have arrived yet.
-            let is_root = mount == Path::new("/");
-            let dir = if is_root {
-                Ok(self.machine.instance_dir(member))
-            } else {
-                files_dir(&self.machine, member, mount)
-            };
-            dir.map_err(std::io::Error::other)
-        };
-        let memfd = IncomingMemfd::create(announced_memfd(message), cgroup, dir_of);
+        let spare = |mount: &Path| self.spares.take(member.number, mount);
+        let memfd = IncomingMemfd::create(announced_memfd(message), cgroup, spare);
         let (store, number) = self.store(message.process)?;
         Ok(store.add_memfd(number, memfd.context("failed to create a memfd")?)?)
     }

@@ -3,23 +3,21 @@
 use super::budget::max_transfer_bytes;
 use crate::files::{PathContext as _, remove_file};
 use crate::instance::{
-    InstanceContainer, LocalVolume, dump_dir, dump_free_bytes, list_containers, live, log_dir,
-    previous_log_dir, recreate_dir, runtime_id, upper_dir, volumes,
+    InstanceContainer, dump_dir, dump_free_bytes, list_containers, log_dir, previous_log_dir, recreate_dir,
+    volumes,
 };
 use crate::machine::Machine;
 use crate::transfer::{Archive, ArchiveReader, TaskMetadata, TreeChecksums};
+use agent_core::identity::FileIdentity;
 use anyhow::{Context as _, Result, bail, ensure};
 use container_checkpoint::criu::image::remap_host_ids;
 use container_checkpoint::files::{TreePolicy, TreePurpose, TreeReceiver as Tree};
-use container_checkpoint::pages::{MemfdKind, SealedStore};
 use container_checkpoint::preflight::TargetRequirements;
-use container_runtime::MountBacking;
 use container_volume::BlockReceiver;
 use dray_linux::IDS_PER_CONTAINER;
 use dray_model::assignment::VolumeAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::spec::Verification;
-use std::collections::BTreeMap;
 use std::fs::{Metadata, Permissions, set_permissions};
 use std::io::Read;
 use std::net::Ipv4Addr;
@@ -80,7 +78,13 @@ pub(crate) fn unpack_round(
     machine.failpoint_blocking("target-unpacking")?;
     let mut files = match files {
         Some(files) => files,
-        None => open(machine, incoming, id, archive)?,
+        None => ArchiveDestination::Tree(open_tree(
+            machine,
+            incoming,
+            id,
+            archive,
+            &empty_dir(machine, id, archive)?,
+        )?),
     };
     let mut reader = machine.limits.reserve.guard(reader);
     match &mut files {
@@ -94,10 +98,12 @@ pub(crate) fn unpack_round(
             restrict_access(&dump_dir(machine, id), ids)?;
             remap_host_ids(&dump_dir(machine, id), ids)?;
         }
-        Archive::Tmpfs(_) => {
+        Archive::Tmpfs(path) => {
             let ids = machine.root_id(incoming.ip)?;
             if let Some(had) = incoming.previous_first_id.filter(|had| *had != ids) {
-                shift_owners(&root(machine, id, archive)?, had, ids)?;
+                let tmpfs =
+                    machine.bundle(id)?.filesystems().into_iter().find(|own| own.destination == *path);
+                shift_owners(&tmpfs.context("the container has no such tmpfs")?.files, had, ids)?;
             }
         }
         Archive::Log => ensure_regular_files(&log_dir(machine, id))?,
@@ -111,23 +117,16 @@ pub(crate) fn unpack_round(
     Ok(UnpackedArchive::Files(files))
 }
 
-/// Opens the directory or disk image that an incoming archive is written to. Called in the first pre-copy
-/// round.
-fn open(
+/// Opens the empty directory that one of a container's archives is written to.
+pub(super) fn open_tree(
     machine: &Machine,
     incoming: &IncomingTask,
     id: &InstanceContainer,
     archive: &Archive,
-) -> Result<ArchiveDestination> {
-    let Archive::Blocks(name) = archive else {
-        let root = root(machine, id, archive)?;
-        let tree = Tree::open(&root)?.with_policy(allowed(machine, incoming, id, archive)?);
-        let max_bytes = size_limit(machine, &incoming.needs, archive)?;
-        return Ok(ArchiveDestination::Tree(tree.with_max_bytes(max_bytes)));
-    };
-    let (local, size_bytes) = volume(machine, incoming, name)?;
-    remove_file(&local.incoming_image())?;
-    Ok(ArchiveDestination::Blocks(BlockReceiver::open(&local.incoming_image(), size_bytes)?))
+    dir: &Path,
+) -> Result<Tree> {
+    let tree = Tree::open(dir)?.with_policy(allowed(machine, incoming, id, archive)?);
+    Ok(tree.with_max_bytes(size_limit(machine, &incoming.needs, archive)?))
 }
 
 /// Returns the file types and owners that an archive received from a migration's source may contain.
@@ -141,7 +140,7 @@ fn allowed(
         (incoming.previous_first_id.map_or_else(|| machine.root_id(incoming.ip), Ok)?, IDS_PER_CONTAINER);
     let (purpose, owners) = match archive {
         Archive::Files => {
-            let map = machine.runtime.id_map(&runtime_id(id)).context("the container is not prepared")?;
+            let map = machine.bundle(id)?.idmap.context("the container has no user namespace")?;
             let mapped = map.extents().into_iter().map(|[first, _, count]| (first, count));
             (TreePurpose::Layer, mapped.chain([(0, IDS_PER_CONTAINER)]).collect())
         }
@@ -159,12 +158,20 @@ fn allowed(
     Ok(TreePolicy { purpose, owners: owners.into_iter().map(range).collect() })
 }
 
-/// Returns the location and size of an incoming volume. Fails if the task has no volume with this name.
-fn volume(machine: &Machine, incoming: &IncomingTask, name: &str) -> Result<(LocalVolume, u64)> {
+/// Creates the empty image of an incoming volume. Fails if the task has no volume with this name.
+pub(super) fn open_volume(
+    machine: &Machine,
+    incoming: &IncomingTask,
+    name: &str,
+) -> Result<(PathBuf, BlockReceiver)> {
     let unknown = || format!("the task has no volume {name}");
     let assigned = incoming.volumes.iter().find(|volume| volume.name == name).with_context(unknown)?;
     let local = volumes(machine, &incoming.id)?.remove(name).with_context(unknown)?;
-    Ok((local, assigned.size_bytes))
+
+    let image = local.incoming_image();
+    remove_file(&image)?;
+    let receiver = BlockReceiver::open(&image, assigned.size_bytes)?;
+    Ok((image, receiver))
 }
 
 /// Returns the size limit for one incoming file tree. The limit is generous, because the size that the source
@@ -194,6 +201,8 @@ pub(crate) struct IncomingTask {
     pub(crate) previous_first_id: Option<u32>,
     /// What the task needs from this node, as declared by the migration's source.
     pub(crate) needs: TargetRequirements,
+    /// The numbers that the task's files have on the source.
+    pub(crate) identity: FileIdentity,
     /// The task's volumes, as assigned on this node.
     pub(crate) volumes: Vec<VolumeAssignment>,
     /// How the migration verifies the restored task. `None` when restoring from a checkpoint, where checksums
@@ -230,59 +239,19 @@ fn shift_owner(path: &Path, from: u32, to: u32) -> Result<Metadata> {
 }
 
 /// Returns the empty directory to unpack an archive into, which is where the restore expects the files.
-fn root(machine: &Machine, id: &InstanceContainer, archive: &Archive) -> Result<PathBuf> {
+fn empty_dir(machine: &Machine, id: &InstanceContainer, archive: &Archive) -> Result<PathBuf> {
     let dir = match archive {
         Archive::Metadata | Archive::Checksums | Archive::Checkpoint => dump_dir(machine, id),
-        Archive::Files => upper_dir(machine, id),
         // The shim opens its log only after the transfer completes.
         Archive::Log => log_dir(machine, id),
         Archive::PreviousLog => previous_log_dir(machine, id),
-        Archive::Blocks(name) | Archive::Sidecar(name, _) => bail!("archive {name} is not a directory"),
-        // The shim has mounted an empty tmpfs.
-        Archive::Tmpfs(path) => return staged_tmpfs(machine, id, path),
+        // File systems are opened before the transfer.
+        Archive::Files | Archive::Tmpfs(_) | Archive::Blocks(_) | Archive::Sidecar(..) => {
+            bail!("the task has no such file system on this node")
+        }
     };
     recreate_dir(&dir)?;
     Ok(dir)
-}
-
-/// Returns the directory that has the files of a waiting container's root, or of one of its tmpfs mounts.
-pub(super) fn files_dir(machine: &Machine, id: &InstanceContainer, mount: &Path) -> Result<PathBuf> {
-    if mount == Path::new("/") { Ok(upper_dir(machine, id)) } else { staged_tmpfs(machine, id, mount) }
-}
-
-fn staged_tmpfs(machine: &Machine, id: &InstanceContainer, path: &Path) -> Result<PathBuf> {
-    let (_, state) = live(machine, id)?;
-    let external = state.externals.iter().find(|external| external.path == path);
-    let staged = external
-        .filter(|external| external.backing == MountBacking::Tmpfs)
-        .and_then(|external| external.staged.as_ref());
-    let staged =
-        staged.with_context(|| format!("the container has no tmpfs at {} on this node", path.display()))?;
-    Ok(under_root(&format!("/proc/{}/root", state.shim.pid), staged))
-}
-
-/// Gives the received deleted files the temporary names by which the restore finds them.
-pub(super) fn link_deleted_files(
-    machine: &Machine,
-    id: &InstanceId,
-    memory: &BTreeMap<u32, SealedStore>,
-) -> Result<()> {
-    for (container, memfd) in
-        memory.iter().flat_map(|(at, store)| store.memfds.iter().map(move |memfd| (at, memfd)))
-    {
-        if let MemfdKind::Deleted { mount } = &memfd.origin.kind {
-            let members = list_containers(machine, id)?;
-            let member =
-                members.get(*container as usize).context("a deleted file belongs to no container")?;
-            memfd.link(&files_dir(machine, member, mount)?).context("failed to link a deleted file")?;
-        }
-    }
-    Ok(())
-}
-
-/// Resolves an absolute path relative to another process's root directory.
-fn under_root(root: &str, path: &Path) -> PathBuf {
-    Path::new(root).join(path.strip_prefix("/").unwrap_or(path))
 }
 
 /// Makes the CRIU images readable only by host root (without capabilities) and the container's root. CRIU's

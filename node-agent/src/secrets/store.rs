@@ -12,10 +12,11 @@
 
 use super::FetchedSecrets;
 use crate::files::PathContext as _;
-use crate::machine::{is_mount_point, private_dir};
+use crate::machine::private_dir;
 use anyhow::{Context as _, Result, ensure};
 use container_runtime::{Mount, bind_shared, remove_tree};
 use dray_linux::file::replace_file;
+use dray_linux::mount::is_mount_point;
 use dray_model::ids::InstanceId;
 use dray_model::secret::{SecretFile, SecretRef, fits_variable};
 use dray_model::spec::Container;
@@ -108,7 +109,7 @@ impl SecretStore {
 /// option needs Linux 6.4.
 fn ensure_tmpfs(dir: &Path) -> Result<()> {
     private_dir(dir)?;
-    if is_mount_point(dir)? {
+    if is_mount_point(dir) {
         return Ok(());
     }
     let with = |options| mount("dray-secrets", dir, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, options);

@@ -4,8 +4,8 @@
 //! The state held for frozen containers is lost if the agent exits. That is safe: packets are retransmitted,
 //! and a container stays frozen even without the CRIU process that dumped it.
 
-use super::MigrationSource;
 use super::freeze::{DumpThreadResult, FreezeCost, FrozenContainer};
+use super::{MigrationSource, handover};
 use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::{DumpOutcome, PostDumpAction};
 use container_network::IncomingBuffer;
@@ -34,6 +34,7 @@ pub(crate) async fn finish_dump(
 /// Kills a frozen container whose task now runs on the target, and forwards its buffered packets. Does
 /// nothing if the instance is not frozen for a migration.
 pub(crate) async fn kill(source: &MigrationSource, id: &InstanceId) -> Result<()> {
+    abandon_handover(source, id).await;
     let Some(FrozenContainer { packets, dump, cost, volumes }) = source.frozen.take(id) else {
         return Ok(());
     };
@@ -67,6 +68,11 @@ pub(crate) async fn retain_frozen(source: &MigrationSource, id: &InstanceId) {
     if let Some(cost) = cost {
         record_freeze_cost(source, id, cost);
     }
+    if abandon_handover(source, id).await
+        && let Err(error) = release_locks(source, id).await
+    {
+        tracing::error!(instance = %id, "failed to release the container's file locks: {error:#}");
+    }
     if outgoing(source, id).is_none_or(|migration| !migration.params.is_postcopy()) {
         return;
     }
@@ -74,6 +80,31 @@ pub(crate) async fn retain_frozen(source: &MigrationSource, id: &InstanceId) {
     if let Err(error) = cut_off.await {
         tracing::warn!(instance = %id, "failed to delete the container's veth: {error:#}");
     }
+}
+
+/// Cleans up after a container whose mounts were handed over, and returns whether they may have been.
+async fn abandon_handover(source: &MigrationSource, id: &InstanceId) -> bool {
+    if !source.machine.config.hand_over_mounts {
+        return false;
+    }
+
+    let abandoned = source.machine.blocking_for(id, handover::abandon).await;
+    abandoned.unwrap_or_else(|error| {
+        tracing::warn!(instance = %id, "failed to remove the container's socket files: {error:#}");
+        true
+    })
+}
+
+/// Kills a container early if its copy, on the same mounts, is waiting for its file locks.
+async fn release_locks(source: &MigrationSource, id: &InstanceId) -> Result<()> {
+    if !source.machine.blocking_for(id, handover::holds_locks).await? {
+        return Ok(());
+    }
+
+    if let Some(dump) = source.frozen.edit(id, |frozen| frozen.dump.take()).flatten() {
+        finish_dump(dump, PostDumpAction::Kill).await?;
+    }
+    source.machine.blocking_for(id, handover::release_locks).await
 }
 
 /// Thaws frozen volumes on a worker thread, because thawing waits for the disk.

@@ -246,7 +246,7 @@ impl OutgoingTransfer<'_> {
         Ok(RemainingState {
             memory: engine(self.request.params).map(|engine| self.memory_sender(engine)),
             postcopy_threshold_bytes: None,
-            trees: FileSender::open(self.source, self.id, &self.candidate, &self.stream.outbox)?,
+            trees: FileSender::open(self.source, self.id, &self.candidate, &self.stream)?,
         })
     }
 

@@ -81,6 +81,10 @@ pub(super) async fn send_final_state(
         outbox.put(OutboxItem::End)?;
         Ok(frozen)
     };
+    if stream.takes_mounts {
+        // A cancellation must not let the task be thawed halfway through this.
+        tokio::task::block_in_place(|| super::handover::begin(&source.machine, id))?;
+    }
     let frozen = source.machine.blocking(send_rest).await?;
     // Keep the volumes frozen until the migration commits or aborts. If it already has, they are thawed here.
     source.frozen.edit(id, |container| container.volumes = frozen);
@@ -92,6 +96,7 @@ pub(super) async fn send_final_state(
     Ok(MigrationStats {
         steps,
         bytes,
+        files_renumbered: stream.renumbers_files,
         frozen_bytes: bytes.total().saturating_sub(dumped.sent_before),
         memory_bytes: memory_bytes + dumped.image_bytes,
         ..MigrationStats::default()

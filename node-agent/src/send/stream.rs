@@ -14,6 +14,7 @@ use dray_proto::internal::migrate_request::Message;
 use dray_proto::internal::migrate_response::Message as ResponseMessage;
 use dray_proto::internal::{
     MigrateFreezing, MigrateRequest, MigrateResponse, MigrateStart, MigrateStored, OfferRequest,
+    OfferResponse,
 };
 use dray_proto::status::agent_error_message;
 use futures::StreamExt as _;
@@ -35,6 +36,10 @@ const FAILURE_TIMEOUT: Duration = Duration::from_millis(300);
 pub(super) struct MigrationStream {
     /// Queue of the memory pages and files to send to the migration's target.
     pub(super) outbox: Outbox,
+    /// Whether the target gives the task's files other device or inode numbers.
+    pub(super) renumbers_files: bool,
+    /// Whether the target takes over the task's mounts, so that only its logs are sent.
+    pub(super) takes_mounts: bool,
     /// The negotiated transfer protocol version.
     version: u32,
     responses: Arc<Mutex<Responses>>,
@@ -90,7 +95,9 @@ impl MigrationStream {
         let first = start_message(migration, needs, version);
         let (outbox, messages) = Outbox::new(first, pacer, AdaptiveCompression::default(), cancel);
         let answers = target.migrate(messages).await.map_err(refused)?;
-        Ok(MigrationStream::new(outbox, version, Box::pin(answers.into_inner())))
+        let stream = MigrationStream::new(outbox, version, Box::pin(answers.into_inner()));
+        let OfferResponse { renumbers_files, takes_mounts, .. } = offer.into_inner();
+        Ok(MigrationStream { renumbers_files, takes_mounts, ..stream })
     }
 
     /// Creates an in-process migration stream for taking a checkpoint. The caller writes the messages to a
@@ -111,6 +118,8 @@ impl MigrationStream {
     fn new(outbox: Outbox, version: u32, answers: Responses) -> MigrationStream {
         MigrationStream {
             outbox,
+            renumbers_files: false,
+            takes_mounts: false,
             version,
             responses: Arc::new(Mutex::new(answers)),
             memory_streams: Arc::default(),

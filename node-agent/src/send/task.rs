@@ -1,13 +1,14 @@
 //! Inspects a task's containers before a migration or checkpoint touches them.
 
+use super::identity::TaskFiles;
 use crate::instance::{
     InstanceContainer, TaskDemand, active_containers, criu_logs, disk_bytes, dump_dir, dump_free_bytes,
-    recreate_dir, written_bytes,
+    recreate_dir,
 };
 use crate::machine::Machine;
+use agent_core::identity::FileIdentity;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::dirty::MountPoints;
-use container_checkpoint::files::TreeSender;
 use container_checkpoint::preflight::{
     Blocker, PreflightError, PreflightReport, TargetRequirements, check_memory_limit, confirm_blockers,
     confirm_shared_locks, find_shared_locks, find_shared_open_file, have_unix_connection, inspect,
@@ -15,7 +16,6 @@ use container_checkpoint::preflight::{
 };
 use container_checkpoint::{DumpSpec, Freezer, SharedNamespaces};
 use container_runtime::{Adopted, Container, MountBacking, ShimState};
-use dray_linux::mount_view::MountView;
 use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{MigrationParams, TrackingEngine};
@@ -38,6 +38,8 @@ pub(crate) struct DumpCandidate {
     /// What the preflight check found in the container and its sidecars, such as anything that prevents a
     /// migration.
     pub(crate) report: PreflightReport,
+    /// The whole task's file systems. Only [`DumpCandidate::inspect`] finds them, for the main container.
+    pub(super) files: TaskFiles,
     pub(super) member: InstanceContainer,
     /// The task's other containers. Empty unless this is the main container.
     pub(super) sidecars: Vec<DumpCandidate>,
@@ -48,7 +50,14 @@ pub(crate) struct DumpCandidate {
 impl DumpCandidate {
     /// Inspects a task's running containers in preparation for a CRIU dump, without modifying them.
     pub(crate) fn inspect(machine: &Machine, id: &InstanceId) -> Result<DumpCandidate> {
-        DumpCandidate::inspect_with(machine, id, inspect)
+        let mut main = DumpCandidate::inspect_with(machine, id, inspect)?;
+
+        let members: Vec<_> = main.all().map(|one| &one.member).collect();
+        main.files = TaskFiles::inspect(machine, id, &members)?;
+        for spec in main.sidecars.iter_mut().map(|one| &mut one.spec).chain([&mut main.spec]) {
+            spec.stable_devices.clone_from(&main.files.stable_devices);
+        }
+        Ok(main)
     }
 
     /// Inspects a task that nobody is migrating, cheaply and without any effect on it.
@@ -165,6 +174,7 @@ impl DumpCandidate {
             log_level,
             shares: None,
             checksums: false,
+            stable_devices: Vec::new(),
         };
         let report = check(init, &spec.freezer, &spec.mounts)?;
         Ok(DumpCandidate {
@@ -175,6 +185,7 @@ impl DumpCandidate {
             member: id.clone(),
             sidecars: Vec::new(),
             shared_mounts: Vec::new(),
+            files: TaskFiles::default(),
         })
     }
 
@@ -187,26 +198,16 @@ impl DumpCandidate {
     ) -> Result<TaskDemand> {
         let (disk_bytes, criu) = (disk_bytes(machine, id)?, &machine.about.capabilities.criu);
         let needs = TargetRequirements::of(&self.report, &self.spec.mounts, disk_bytes, criu);
-        let memory_bytes =
-            self.all().map(DumpCandidate::tmpfs_bytes).fold(needs.memory_bytes, u64::saturating_add);
+        let memory_bytes = needs.memory_bytes.saturating_add(self.files.tmpfs_bytes);
         let needs = TargetRequirements {
             memory_bytes,
             checkpoint_bytes: checkpoint_bytes(&self.report, params.engine),
             first_id: machine.config.first_id,
             ..needs
         };
-        let written_bytes = self.all().map(|one| written_bytes(machine, &one.member)).max().unwrap_or(0);
-        Ok(TaskDemand { needs, written_bytes })
-    }
-
-    /// Returns the memory used by files in the container's tmpfs mounts. Unreadable mounts are skipped here
-    /// and fail the migration later.
-    fn tmpfs_bytes(&self) -> u64 {
-        let Ok(view) = MountView::of(self.spec.init) else { return 0 };
-        let mounts = self.state.externals.iter().filter(|external| external.backing == MountBacking::Tmpfs);
-        let pending =
-            mounts.filter_map(|tmpfs| TreeSender::open_tmpfs(&view.root(), &tmpfs.path).ok()?.pending().ok());
-        pending.fold(0, |sum, pending| sum.saturating_add(pending.send_bytes))
+        let identity =
+            FileIdentity { allows_renumbering: params.allow_file_renumbering, ..self.files.identity.clone() };
+        Ok(TaskDemand { needs, written_bytes: self.files.written_bytes, identity })
     }
 
     /// Returns whether a quick inspection of the running containers finds nothing that prevents migration.

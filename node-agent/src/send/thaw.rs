@@ -87,6 +87,7 @@ pub(crate) fn resume(machine: &Machine, id: &InstanceId) -> Result<()> {
 /// out of `TCP_REPAIR` mode and restores its CPU quota.
 fn repair(machine: &Machine, id: &InstanceId) -> Result<()> {
     active_containers(machine, id)?.iter().try_for_each(|member| repair_container(machine, member))?;
+    super::handover::roll_back(machine, id)?;
     lift_throttle(machine, id)
 }
 

@@ -1,17 +1,17 @@
 //! Sends a migrating task's files to the target node, one pre-copy round at a time.
 
+use super::stream::MigrationStream;
 use super::task::DumpCandidate;
 use super::volumes::VolumeSender;
-use crate::instance::{log_trees, trees as on_disk};
+use crate::instance::{archive_of, log_trees};
 use crate::transfer::{Archive, Outbox};
 use agent_core::converge::FileMeasurement;
 use anyhow::{Context as _, Result};
 use container_checkpoint::Freezer;
 use container_checkpoint::files::{FileReadStats, TreeSender, TreeState};
-use container_runtime::{Container, MountBacking};
+use container_runtime::Container;
 use container_volume::VolumeFreezeGuard;
 use dray_linux::clock::unix_us;
-use dray_linux::mount_view::MountView;
 use dray_model::ids::InstanceId;
 use std::convert::Infallible;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -20,6 +20,10 @@ use std::time::{Duration, Instant};
 /// How long a task's volumes stay frozen (`FIFREEZE`) while waiting for CRIU to finish its dump. They are
 /// thawed after that, because CRIU may be blocked on one of them.
 const DUMP_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What a link of 1 Gbit/s sends while the target counts through one inode number of a tmpfs. Counting
+/// it as data gets that work done before the freeze.
+const TMPFS_INODE_COST_BYTES: u64 = 512;
 
 /// Sends all files that migrate with a task: writable root filesystem layers, volumes, tmpfs mounts and logs.
 #[derive(Debug)]
@@ -39,26 +43,30 @@ impl FileSender {
         sender: &super::MigrationSource,
         id: &InstanceId,
         candidate: &DumpCandidate,
-        outbox: &Outbox,
+        stream: &MigrationStream,
     ) -> Result<FileSender> {
-        let machine = &sender.machine;
-        let on_disk = on_disk(machine, id)?.into_iter().chain(log_trees(machine, id)?);
-        let mut trees: Vec<_> =
-            on_disk.map(|(archive, dir)| Ok((archive, TreeSender::open(&dir)?))).collect::<Result<_>>()?;
-        for candidate in candidate.all() {
-            let view = MountView::of(candidate.spec.init).context("failed to find the container's mounts")?;
-            for external in candidate.state.externals.iter().filter(|e| e.backing == MountBacking::Tmpfs) {
-                let archive =
-                    Archive::Tmpfs(external.path.clone()).for_container(candidate.member.secondary_name());
-                trees.push((archive, TreeSender::open_tmpfs(&view.root(), &external.path)?));
-            }
+        let (copied, volumes) = if stream.takes_mounts {
+            Default::default()
+        } else {
+            (candidate.files.trees.as_slice(), VolumeSender::open(sender, id)?)
+        };
+
+        let mut trees = Vec::new();
+        for tree in copied {
+            let opened = TreeSender::open(&tree.filesystem.files)?;
+            let opened = if tree.keeps_inodes { opened.keeping_inodes() } else { opened };
+            trees.push((archive_of(&tree.member, &tree.filesystem), opened));
         }
+        for (archive, dir) in log_trees(&sender.machine, id)? {
+            trees.push((archive, TreeSender::open(&dir)?));
+        }
+
         Ok(FileSender {
             containers: candidate.all().map(|one| one.container.clone()).collect(),
             trees,
-            volumes: VolumeSender::open(sender, id)?,
+            volumes,
             freezers: candidate.all().map(|one| one.spec.freezer.clone()).collect(),
-            outbox: outbox.clone(),
+            outbox: stream.outbox.clone(),
             read: FileReadStats::default(),
         })
     }
@@ -73,6 +81,8 @@ impl FileSender {
             // Saturate, because a sparse file can have any apparent size.
             files.read_bytes = files.read_bytes.saturating_add(pending.read_bytes);
             files.send_bytes = files.send_bytes.saturating_add(pending.send_bytes);
+            files.send_bytes =
+                files.send_bytes.saturating_add(pending.new_inodes.saturating_mul(TMPFS_INODE_COST_BYTES));
             read.bytes = read.bytes.saturating_add(tree.read_stats().bytes);
             read.took += tree.read_stats().took;
         }

@@ -22,7 +22,7 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
 const DISCARD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Sends the volumes of a task that is being migrated or checkpointed, block by block.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct VolumeSender(Vec<Volume>);
 
 #[derive(Debug)]

@@ -95,6 +95,7 @@ mod tests {
             engine,
             downtime_budget_ms: 100,
             max_downtime_ms: None,
+            allow_file_renumbering: false,
             timeout_ms: 1000,
             on_timeout: OnTimeout::Cancel,
             bandwidth_bytes_per_s: Some(50 * MB),

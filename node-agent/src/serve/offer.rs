@@ -3,7 +3,7 @@
 
 use super::preflight::Inspection;
 use crate::machine::Machine;
-use crate::receive::{UnmetRequirement, check_requirements};
+use crate::receive::{UnmetRequirement, check_requirements, mounts_to_take, why_devices_change};
 use crate::rpc;
 use crate::send::choose_version;
 use agent_core::versions::VersionRange;
@@ -26,11 +26,32 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Answers a compatibility check as a migration's target: reports the task's requirements that this node
 /// doesn't meet, and the supported transfer protocol versions.
 pub(super) async fn handle_offer(machine: &Machine, request: OfferRequest) -> Result<OfferResponse, Status> {
-    let unmet = machine.blocking(move |machine| check_requirements(machine, &request.needs)).await;
-    let (_, unmet) = unmet.map_err(rpc::internal)?;
+    machine.blocking(move |machine| offer(machine, &request)).await.map_err(rpc::internal)
+}
+
+fn offer(machine: &Machine, request: &OfferRequest) -> Result<OfferResponse> {
+    let (demand, unmet) = check_requirements(machine, &request.needs)?;
     let VersionRange { oldest, newest } = crate::transfer::versions();
-    let versions = Some(TransferVersions { oldest, newest });
-    Ok(OfferResponse { findings: unmet.iter().map(lack).collect(), versions })
+    let mut offer = OfferResponse {
+        findings: unmet.iter().map(lack).collect(),
+        versions: Some(TransferVersions { oldest, newest }),
+        ..OfferResponse::default()
+    };
+
+    if mounts_to_take(machine, &demand.identity)?.is_some() {
+        return Ok(OfferResponse { takes_mounts: true, ..offer });
+    }
+
+    match demand.identity.admit_migration(why_devices_change(machine, &demand.identity)?) {
+        Ok(None) => {}
+        Ok(Some(why)) => {
+            let message = format!("the task's files get other device or inode numbers, because {why}");
+            offer.findings.push(finding(Severity::Warning, "FileIdentity", message));
+            offer.renumbers_files = true;
+        }
+        Err(refusal) => offer.findings.push(finding(Severity::Blocker, "FileIdentity", refusal)),
+    }
+    Ok(offer)
 }
 
 /// Asks a migration's target node which of the task's requirements it doesn't meet. An unreachable or
@@ -102,7 +123,7 @@ mod tests {
             blocker(&Blocker::InsufficientCapacity { of: TargetResource::Disk, needed: 9, available: 7 });
         assert_eq!((lacks.severity(), lacks.check.as_str()), (Severity::Blocker, "InsufficientCapacity"));
         assert!(lacks.message.starts_with("the task needs 9 bytes of disk space on the target, but only 7"));
-        let offer = || Ok(OfferResponse { findings: vec![lacks.clone()], versions: None });
+        let offer = || Ok(OfferResponse { findings: vec![lacks.clone()], ..OfferResponse::default() });
         assert_eq!(findings(offer(), |_| Ok(1)), std::slice::from_ref(&lacks));
         let older = findings(offer(), |_| Err(anyhow!("too old"))).remove(1);
         assert_eq!((older.severity(), older.message.as_str()), (Severity::Blocker, "too old"));

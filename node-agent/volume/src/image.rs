@@ -217,7 +217,7 @@ fn run(program: &'static str, arguments: &[&str], image: &Path, max_exit_code: i
 }
 
 /// Creates an empty sparse file that only root can read, replacing any leftover from an earlier attempt.
-fn create_sparse_file(path: &Path, size_bytes: u64) -> Result<File, VolumeIoError> {
+pub(crate) fn create_sparse_file(path: &Path, size_bytes: u64) -> Result<File, VolumeIoError> {
     match fs::remove_file(path) {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(failed("replace", path)(cause)),
         Ok(()) | Err(_) => {}
@@ -230,13 +230,19 @@ fn create_sparse_file(path: &Path, size_bytes: u64) -> Result<File, VolumeIoErro
 
 /// Formats a volume's disk image as ext4. A sparse file reads as zeroes, so nothing needs to be zeroed.
 fn format_ext4(image: &Path, size_bytes: u64) -> Result<(), CreateError> {
+    let journal = format!("size={}", journal_mib(size_bytes));
+    mke2fs(
+        image,
+        &["-i", "16384", "-O", FEATURES, "-E", "lazy_itable_init=1,lazy_journal_init=1", "-J", &journal],
+    )
+}
+
+pub(crate) fn mke2fs(image: &Path, arguments: &[&str]) -> Result<(), CreateError> {
     let mut command = Command::new("mke2fs");
     // Ignore the node's mke2fs.conf, which is meant for other file systems.
-    command
-        .env("MKE2FS_CONFIG", "/dev/null")
-        .args(["-q", "-F", "-b", "4096", "-I", "256", "-i", "16384", "-m", "0"]);
-    command.args(["-O", FEATURES, "-E", "lazy_itable_init=1,lazy_journal_init=1"]);
-    command.arg("-J").arg(format!("size={}", journal_mib(size_bytes))).arg(image);
+    command.env("MKE2FS_CONFIG", "/dev/null");
+    command.args(["-q", "-F", "-b", "4096", "-I", "256", "-m", "0"]).args(arguments).arg(image);
+
     let output = match command.output() {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Err(CreateError::NoMke2fs),
         result => result.map_err(failed("run mke2fs on", image))?,
@@ -256,7 +262,7 @@ fn journal_mib(size_bytes: u64) -> u64 {
 
 /// Removes `lost+found` unless e2fsck has put files there. Databases require an empty data directory, and
 /// MySQL treats every subdirectory as a database.
-fn remove_lost_and_found(root: &impl AsFd, image: &Path) -> Result<(), VolumeIoError> {
+pub(crate) fn remove_lost_and_found(root: &impl AsFd, image: &Path) -> Result<(), VolumeIoError> {
     match unlinkat(root, "lost+found", AtFlags::REMOVEDIR) {
         Err(Errno::NOENT | Errno::NOTEMPTY) => Ok(()),
         result => result.map_err(failed("remove lost+found from", image)),

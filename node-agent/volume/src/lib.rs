@@ -4,6 +4,7 @@
 //! A volume is an ext4 file system in an *image*, a sparse file on the node's disk that is mounted through a
 //! loop device. This crate creates, mounts and grows volumes, and copies them between nodes. It knows nothing
 //! about containers or clusters. It requires root, Linux 6.1 and e2fsprogs, and all of its functions block.
+//! The layers of a container's root are such images too ([`LayerDisk`]).
 //!
 //! A volume migrates at the block level, in pre-copy rounds. The first round sends everything, and each later
 //! one the blocks that the kernel reports as written since. The container is then frozen while the remainder
@@ -40,6 +41,7 @@ mod extents;
 mod image;
 mod image_reader;
 mod image_writer;
+mod layer;
 mod loop_device;
 mod mount;
 mod replica;
@@ -57,9 +59,10 @@ pub use image::{
     CreateError, GrowError, SIZE_BYTES_MIN, create, grow, grow_unmounted, is_volume, sync_parent,
     usage_at_rest,
 };
-pub use loop_device::AttachError;
+pub use layer::LayerDisk;
+pub use loop_device::{AttachError, CHOSEN_MINORS, LoopDevice};
 pub use mount::{
-    FilesystemUsage, MountError, Provisioning, VolumeFreezeGuard, freeze, mount, mount_as, sync, thaw,
+    FilesystemUsage, MountError, Provisioning, VolumeFreezeGuard, freeze, mount, mount_device, sync, thaw,
     unmount, usage,
 };
 pub use replica::{LocalReplica, ReceivedRound, VolumeReplicaError};

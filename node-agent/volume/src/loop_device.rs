@@ -6,18 +6,30 @@
 //! Loop devices are shared by all containers and processes of a machine. A device that was just free may be
 //! taken by the time it is used, and a container's `/dev` may lack the nodes of devices created after it
 //! started.
+//!
+//! A file's `st_dev` is its loop device's number, so a volume must get the same device on every node.
+//! Such devices have numbers in [`CHOSEN_MINORS`], and exist only while they are used: the kernel
+//! would give a free one to anybody.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use rustix::fs::{CWD, FileType, FlockOperation, Mode, flock, makedev, mknodat};
+use rustix::fs::{CWD, FileType, FlockOperation, Mode, flock, makedev, minor, mknodat};
 use rustix::io::Errno;
 use thiserror::Error;
 
 use crate::error::{VolumeIoError, failed};
 use crate::sys;
+
+/// The minor numbers that are set aside for volumes. The kernel counts from zero, and has 20 bits.
+pub const CHOSEN_MINORS: Range<u32> = 1 << 16..1 << 20;
+
+/// The delay between attempts to get a loop device that is being detached or removed.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Device number of `/dev/loop-control` (the kernel's devices.txt).
 const CONTROL_NUMBER: (u32, u32) = (10, 237);
@@ -36,6 +48,9 @@ pub enum AttachError {
         "failed to claim a free loop device in {ATTACH_ATTEMPTS} attempts because other processes took them first; try again"
     )]
     Contended,
+    /// The wanted loop device has another backing file.
+    #[error("/dev/loop{minor} is in use")]
+    Taken { minor: u32 },
     /// A system call failed.
     #[error(transparent)]
     Failed(#[from] VolumeIoError),
@@ -43,7 +58,7 @@ pub enum AttachError {
 
 /// A loop device backed by a volume's disk image. It stays attached as long as this value or a mount uses it.
 #[derive(Debug)]
-pub(crate) struct LoopDevice {
+pub struct LoopDevice {
     file: File,
     pub(crate) path: PathBuf,
     /// The device number, as stat(2) reports it in `st_dev` for files on the device.
@@ -53,25 +68,66 @@ pub(crate) struct LoopDevice {
 impl LoopDevice {
     /// Returns the loop device backed by `image`, attaching one if there is none.
     pub(crate) fn ensure(image: &Path) -> Result<Self, AttachError> {
-        let open = OpenOptions::new().read(true).write(true).open(image);
-        let file = open.map_err(failed("open", image))?;
-        // Lock through a separate descriptor: the loop device keeps the other one open, and would keep its
-        // lock.
-        let lock = File::open(image).map_err(failed("open", image))?;
-        flock(&lock, FlockOperation::LockExclusive).map_err(failed("lock", image))?;
+        let _lock = lock(image)?;
         match Self::find(image)? {
             Some(device) => Ok(device),
-            None => Self::attach(image, &file),
+            None => Self::attach(image),
         }
+    }
+
+    /// Attaches `image`, which may still be empty, to the loop device with the minor number `wanted`.
+    /// If the image stays attached to another device, that one is returned: see [`Self::minor`].
+    ///
+    /// # Errors
+    /// Fails with [`AttachError::Taken`] if the device doesn't become free within a second.
+    pub fn ensure_at(image: &Path, wanted: u32) -> Result<Self, AttachError> {
+        let _lock = lock(image)?;
+
+        for _ in 0..ATTACH_ATTEMPTS {
+            let device = match Self::find(image)? {
+                // After formatting or resizing, udev may keep an ordinary device open for a moment.
+                Some(found) => Some(found).filter(|found| CHOSEN_MINORS.contains(&found.minor())),
+                None => Self::try_add(image, wanted)?,
+            };
+            if let Some(device) = device {
+                return Ok(device);
+            }
+            std::thread::sleep(RETRY_DELAY);
+        }
+
+        Self::find(image)?.ok_or(AttachError::Taken { minor: wanted })
+    }
+
+    /// Whether the loop device with this minor number has a backing file.
+    #[must_use]
+    pub fn is_taken(minor: u32) -> bool {
+        Path::new(&format!("/sys/block/loop{minor}/loop")).exists()
+    }
+
+    /// Removes the devices in [`CHOSEN_MINORS`] that nobody uses any more, as far as it can.
+    pub fn remove_unused() {
+        let Ok(control) = open_control() else { return };
+
+        for number in device_indexes().unwrap_or_default() {
+            if CHOSEN_MINORS.contains(&number) && !Self::is_taken(number) {
+                let _in_use_or_gone = sys::remove_loop_device(&control, number);
+            }
+        }
+    }
+
+    /// The minor part of the `st_dev` of the files on this device.
+    #[must_use]
+    pub fn minor(&self) -> u32 {
+        minor(self.number)
     }
 
     /// Finds the loop device backed by `image`, if any.
     pub(crate) fn find(image: &Path) -> Result<Option<Self>, VolumeIoError> {
         let wanted = fs::metadata(image).map_err(failed("stat", image))?;
-        for name in attached_devices()? {
+        for index in device_indexes()?.into_iter().filter(|index| Self::is_taken(*index)) {
             // Open read-only: some devices are read-only, and udev probes every device that was opened for
             // writing.
-            let Some(device) = Self::open(&name, OpenOptions::new().read(true))? else { continue };
+            let Some(device) = Self::open(index, OpenOptions::new().read(true))? else { continue };
             // Query the open device, which can no longer be detached.
             match sys::loop_info(&device.file) {
                 Ok(info) if (info.device, info.inode) == (wanted.dev(), wanted.ino()) => {
@@ -86,27 +142,49 @@ impl LoopDevice {
         Ok(None)
     }
 
-    fn attach(image: &Path, file: &File) -> Result<Self, AttachError> {
-        let control = open_node("loop-control", CONTROL_NUMBER, OpenOptions::new().read(true))
-            .map_err(AttachError::NoLoopDevices)?;
-        let no_devices = |cause: Errno| AttachError::NoLoopDevices(cause.into());
+    /// Attaches an image that has no loop device to any free one.
+    pub(crate) fn attach(image: &Path) -> Result<Self, AttachError> {
+        let control = open_control()?;
+
         for _ in 0..ATTACH_ATTEMPTS {
-            let number = sys::free_loop_device(&control).map_err(no_devices)?;
-            let name = format!("loop{number}");
-            let Some(device) = Self::open(&name, OpenOptions::new().read(true).write(true))? else {
-                continue;
-            };
-            match sys::attach(&device.file, file) {
-                Ok(()) => return Ok(device),
-                Err(Errno::BUSY) => {}
-                Err(cause) => return Err(failed("attach a loop device to", image)(cause).into()),
+            let index =
+                sys::free_loop_device(&control).map_err(|cause| AttachError::NoLoopDevices(cause.into()))?;
+            if CHOSEN_MINORS.contains(&index) {
+                // The volume that had this device may come back.
+                Self::remove_unused();
+                std::thread::sleep(RETRY_DELAY);
+            } else if let Some(device) = Self::try_attach(image, index)? {
+                return Ok(device);
             }
         }
+
         Err(AttachError::Contended)
     }
 
-    /// Opens a loop device by name. Returns `None` if another process has removed it.
-    fn open(name: &str, options: &OpenOptions) -> Result<Option<Self>, VolumeIoError> {
+    fn try_add(image: &Path, index: u32) -> Result<Option<Self>, AttachError> {
+        match sys::add_loop_device(&open_control()?, index) {
+            Ok(()) | Err(Errno::EXIST) => Self::try_attach(image, index),
+            Err(cause) => Err(failed("create a loop device for", image)(cause).into()),
+        }
+    }
+
+    /// Returns `None` if another process has taken or removed the device.
+    fn try_attach(image: &Path, index: u32) -> Result<Option<Self>, AttachError> {
+        let mut options = OpenOptions::new();
+        options.read(true).write(true);
+        let file = options.open(image).map_err(failed("open", image))?;
+        let Some(device) = Self::open(index, &options)? else { return Ok(None) };
+
+        match sys::attach(&device.file, &file) {
+            Ok(()) => Ok(Some(device)),
+            Err(Errno::BUSY | Errno::NXIO) => Ok(None),
+            Err(cause) => Err(failed("attach a loop device to", image)(cause).into()),
+        }
+    }
+
+    /// Opens `/dev/loopINDEX`. Returns `None` if another process has removed it.
+    fn open(index: u32, options: &OpenOptions) -> Result<Option<Self>, VolumeIoError> {
+        let name = &format!("loop{index}");
         let path = Path::new("/dev").join(name);
         let open = || {
             let number = device_number(name)?;
@@ -125,17 +203,30 @@ impl LoopDevice {
     }
 }
 
+/// Locks an image through a descriptor of its own: a loop device keeps the one that it is given, and
+/// would keep that one's lock.
+fn lock(image: &Path) -> Result<File, VolumeIoError> {
+    let file = File::open(image).map_err(failed("open", image))?;
+    flock(&file, FlockOperation::LockExclusive).map_err(failed("lock", image))?;
+    Ok(file)
+}
+
+fn open_control() -> Result<File, AttachError> {
+    open_node("loop-control", CONTROL_NUMBER, OpenOptions::new().read(true))
+        .map_err(AttachError::NoLoopDevices)
+}
+
 fn is_gone(cause: &io::Error) -> bool {
     let errno = Errno::from_io_error(cause);
     matches!(errno, Some(Errno::NOENT | Errno::NXIO | Errno::NODEV))
 }
 
-/// Lists the names of all loop devices that have a backing file.
-fn attached_devices() -> Result<Vec<String>, VolumeIoError> {
+/// Lists the numbers in the names of all loop devices.
+fn device_indexes() -> Result<Vec<u32>, VolumeIoError> {
     let all = Path::new("/sys/block");
     let entries = fs::read_dir(all).map_err(failed("list the devices in", all))?;
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-    Ok(names.filter(|name| name.starts_with("loop") && all.join(name).join("loop").exists()).collect())
+    Ok(names.filter_map(|name| name.strip_prefix("loop")?.parse().ok()).collect())
 }
 
 /// Major and minor number of a block device.

@@ -119,15 +119,19 @@ pub struct FilesystemUsage {
 /// Fails if the kernel lacks loop devices or ext4, the image is corrupt, or `dir` is missing or has another
 /// file system mounted.
 pub fn mount(image: &Path, dir: &Path) -> Result<(), MountError> {
-    mount_as(Provisioning::Thin, image, dir)
+    mount_device(&LoopDevice::ensure(image)?, Provisioning::Thin, image, dir)
 }
 
-/// Like [`mount`], with a choice of thin or thick provisioning.
+/// Like [`mount`], for an image that is already attached to `device`. It may have grown since.
 ///
 /// # Errors
 /// As for [`mount`], and if the disk has too little free space for a thick image.
-pub fn mount_as(provisioning: Provisioning, image: &Path, dir: &Path) -> Result<(), MountError> {
-    let device = LoopDevice::ensure(image)?;
+pub fn mount_device(
+    device: &LoopDevice,
+    provisioning: Provisioning,
+    image: &Path,
+    dir: &Path,
+) -> Result<(), MountError> {
     let directory = File::open(dir).map_err(failed("open", dir))?;
     match mounted_device(&directory).map_err(failed("stat", dir))? {
         Some(number) if number == device.number => return Ok(()),
@@ -135,7 +139,8 @@ pub fn mount_as(provisioning: Provisioning, image: &Path, dir: &Path) -> Result<
         None => {}
     }
     provisioning.allocate(image, image.metadata().map_err(failed("stat", image))?.len())?;
-    let volume = mount_detached(&device, image, provisioning)?;
+    device.refresh_capacity()?;
+    let volume = mount_detached(device, image, provisioning)?;
     move_mount(
         &volume,
         "",
@@ -313,7 +318,15 @@ pub(crate) fn mount_detached(
 ) -> Result<OwnedFd, MountError> {
     let discard = if provisioning == Provisioning::Thin { "discard" } else { "nodiscard" };
     let options = [("errors", Some("remount-ro")), (discard, None), ("noinit_itable", None)];
-    match detached("ext4", Some(&device.path), &options) {
+    detached_ext4(device, image, &options)
+}
+
+pub(crate) fn detached_ext4(
+    device: &LoopDevice,
+    image: &Path,
+    options: &[(&str, Option<&str>)],
+) -> Result<OwnedFd, MountError> {
+    match detached("ext4", Some(&device.path), options) {
         Err(Errno::NODEV) => Err(MountError::NoExt4),
         Err(Errno::INVAL | Errno::UCLEAN | Errno::BADMSG) => {
             Err(MountError::Corrupt { image: image.to_owned() })

@@ -6,7 +6,7 @@ use std::ffi::{c_int, c_void};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::ptr::null_mut;
+use std::ptr::{null_mut, without_provenance_mut};
 
 use rustix::io::{Errno, Result};
 use rustix::ioctl::opcode;
@@ -37,6 +37,8 @@ struct LoopConfig {
 const LOOP_GET_STATUS64: u32 = 0x4C05;
 const LOOP_SET_CAPACITY: u32 = 0x4C07;
 const LOOP_CONFIGURE: u32 = 0x4C0A;
+const LOOP_CTL_ADD: u32 = 0x4C80;
+const LOOP_CTL_REMOVE: u32 = 0x4C81;
 const LOOP_CTL_GET_FREE: u32 = 0x4C82;
 /// `LO_FLAGS_AUTOCLEAR`: detach the device when its last user closes it.
 const AUTOCLEAR: u32 = 4;
@@ -53,6 +55,18 @@ pub(crate) fn free_loop_device(control: &File) -> Result<u32> {
     // SAFETY: LOOP_CTL_GET_FREE takes no argument.
     let number = unsafe { ioctl(control, LOOP_CTL_GET_FREE, null_mut()) }?;
     u32::try_from(number).map_err(|_| Errno::RANGE)
+}
+
+/// Creates the loop device with this number. Fails with `EEXIST` if it exists.
+pub(crate) fn add_loop_device(control: &File, number: u32) -> Result<()> {
+    // SAFETY: LOOP_CTL_ADD takes a number, and reads no memory.
+    unsafe { ioctl(control, LOOP_CTL_ADD, without_provenance_mut(number as usize)) }.map(drop)
+}
+
+/// Removes a loop device. Fails with `EBUSY` if it is open or has a backing file.
+pub(crate) fn remove_loop_device(control: &File, number: u32) -> Result<()> {
+    // SAFETY: LOOP_CTL_REMOVE takes a number, and reads no memory.
+    unsafe { ioctl(control, LOOP_CTL_REMOVE, without_provenance_mut(number as usize)) }.map(drop)
 }
 
 /// Attaches a disk image to a loop device. Fails with `EBUSY` if another process claimed the device first.

@@ -63,6 +63,7 @@ pub fn read_overrides(policy: wire::MigrationPolicy) -> Result<MigrationOverride
             on_timeout: at.read("on_timeout", policy.on_timeout),
             bandwidth: at.read("bandwidth", policy.bandwidth),
             verify: at.read("verify", policy.verify),
+            allow_file_renumbering: policy.allow_file_renumbering,
         })
     })
 }
@@ -122,6 +123,7 @@ structs! {
         verify,
         automatic = true,
         fallback,
+        allow_file_renumbering,
     }
     RestartPolicy {
         mode,

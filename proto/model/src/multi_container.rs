@@ -90,7 +90,7 @@ impl TaskAssignment {
         TaskAssignment {
             template: template.into(),
             image: image.cloned(),
-devices: self.devices.of_container(&self.template, container),
+            devices: self.devices.of_container(&self.template, container),
             secondary_images: BTreeMap::new(),
             ..self.clone()
         }

@@ -631,6 +631,10 @@ pub struct MigrationPolicy {
     pub automatic: bool,
     #[serde(skip_serializing_if = "crate::is_default")]
     pub fallback: MigrationFallback,
+    /// Whether a task with file locks or open databases may be restored where its files get other
+    /// device or inode numbers.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub allow_file_renumbering: bool,
 }
 
 /// What a drain does with a task that can't migrate.
@@ -658,6 +662,7 @@ impl Default for MigrationPolicy {
             verify: Verification::default(),
             automatic: true,
             fallback: MigrationFallback::default(),
+            allow_file_renumbering: false,
         }
     }
 }
@@ -679,6 +684,9 @@ pub struct MigrationOverrides {
     /// Overrides how thoroughly the restored processes are verified; see [`MigrationPolicy::verify`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify: Option<Verification>,
+    /// Turns on [`MigrationPolicy::allow_file_renumbering`].
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub allow_file_renumbering: bool,
 }
 
 impl MigrationPolicy {
@@ -700,6 +708,7 @@ impl MigrationPolicy {
             verify: overrides.verify.unwrap_or(self.verify),
             automatic: self.automatic,
             fallback: self.fallback,
+            allow_file_renumbering: self.allow_file_renumbering || overrides.allow_file_renumbering,
         }
     }
 }

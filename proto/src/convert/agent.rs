@@ -3,11 +3,11 @@
 use super::{ValidationError, each, enumerated, from_json, optional, parsed, required, to_json};
 use crate::internal::volume_action::Action;
 use crate::{internal, v1 as wire};
-use dray_model::devices::DeviceRange;
 use dray_model::assignment::{
     Assignment, AssignmentDiff, CheckpointAssignment, ImageAssignment, ImageReport, MigrationAssignment,
     PeerNode, ReplicaReport, ReplicationOutcome, TaskAssignment, TaskReport, VolumeAction, VolumeAssignment,
 };
+use dray_model::devices::DeviceRange;
 use dray_model::ids::{Epoch, NodeName};
 use dray_model::multi_container::CONTAINERS_MAX;
 use dray_model::secret::SecretRef;
@@ -43,7 +43,9 @@ impl From<TaskAssignment> for internal::TaskAssignment {
             epoch: t.epoch.0,
             revision: t.revision,
             template: to_json(&t.template),
-            ip: t.ip.to_string(),first_device: t.devices.first, device_count: t.devices.count,
+            ip: t.ip.to_string(),
+            first_device: t.devices.first,
+            device_count: t.devices.count,
             desired: wire::DesiredState::from(t.desired).into(),
             image: t.image.map(Into::into),
             secondary_images: images.collect(),
@@ -72,7 +74,8 @@ impl TryFrom<internal::TaskAssignment> for TaskAssignment {
             epoch: Epoch(t.epoch),
             revision: t.revision,
             template: template.into(),
-            ip: parsed(&t.ip, "ip")?,devices: DeviceRange { first: t.first_device, count: t.device_count },
+            ip: parsed(&t.ip, "ip")?,
+            devices: DeviceRange { first: t.first_device, count: t.device_count },
             desired: enumerated::<wire::DesiredState, _>(t.desired, "desired")?,
             image: t.image.map(TryInto::try_into).transpose()?,
             secondary_images: images.collect::<Result<_, ValidationError>>()?,

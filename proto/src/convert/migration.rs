@@ -20,6 +20,7 @@ impl From<MigrationParams> for wire::MigrationParams {
             on_timeout: wire::OnTimeout::from(params.on_timeout).into(),
             bandwidth_bytes_per_second: params.bandwidth_bytes_per_s.unwrap_or_default(),
             verify: wire::Verification::from(params.verify).into(),
+            allow_file_renumbering: params.allow_file_renumbering,
         }
     }
 }
@@ -36,6 +37,7 @@ impl TryFrom<wire::MigrationParams> for MigrationParams {
             on_timeout: enumerated::<wire::OnTimeout, _>(params.on_timeout, "params.on_timeout")?,
             bandwidth_bytes_per_s: if_set(params.bandwidth_bytes_per_second),
             verify: enumerated::<wire::Verification, _>(params.verify, "params.verify")?,
+            allow_file_renumbering: params.allow_file_renumbering,
         })
     }
 }
@@ -200,6 +202,7 @@ impl From<MigrationReport> for internal::MigrationReport {
             rounds: r.stats.rounds.into_iter().map(Into::into).collect(),
             sent: Some(r.stats.bytes.into()),
             frozen_bytes: r.stats.frozen_bytes,
+            files_renumbered: r.stats.files_renumbered,
             throttle_percent: r.stats.throttle_percent,
         }
     }
@@ -217,6 +220,7 @@ impl TryFrom<internal::MigrationReport> for MigrationReport {
                 rounds: r.rounds.into_iter().map(Into::into).collect(),
                 bytes: r.sent.unwrap_or_default().into(),
                 frozen_bytes: r.frozen_bytes,
+                files_renumbered: r.files_renumbered,
                 memory_bytes: r.memory_bytes,
                 freeze_us: r.freeze_us,
                 throttle_percent: r.throttle_percent,

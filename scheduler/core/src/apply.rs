@@ -215,8 +215,8 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::Report(report) => report::apply(state, report),
         Op::CreateCheckpoint(request) => checkpoints::create(state, request),
         Op::DeleteCheckpoint { name } => checkpoints::delete(state, name),
-        Op::RestoreCheckpoint { name, as_workload } => {
-            checkpoints::restore(state, name, as_workload.as_ref())
+        Op::RestoreCheckpoint { name, as_workload, allow_file_renumbering } => {
+            checkpoints::restore(state, name, as_workload.as_ref(), *allow_file_renumbering)
         }
         Op::ImportCheckpoint(imported) => checkpoints::import(state, imported),
         Op::FailCheckpoint { name, failure } => checkpoints::time_out(state, name, failure),

@@ -273,6 +273,8 @@ pub enum Op {
         name: CheckpointName,
         /// The name of a new workload to restore into. If `None`, the original task is restored.
         as_workload: Option<WorkloadName>,
+        /// Turns on this setting of the new workload's migration policy.
+        allow_file_renumbering: bool,
     },
     /// Records a checkpoint that a user has imported on a node.
     ImportCheckpoint(ImportedCheckpoint),

@@ -105,7 +105,8 @@ impl TaskRequirements {
             selector: template.node_selector.clone(),
             restore: None,
             source_node: None,
-            leftovers: Vec::new(),device_clashes: Vec::new(),
+            leftovers: Vec::new(),
+            device_clashes: Vec::new(),
             pinned: None,
             host_paths: host_paths.map(|host| host.path.clone()).collect(),
             firewall: false,
@@ -160,12 +161,13 @@ impl TaskRequirements {
         restore: RestoreRequirements,
     ) -> TaskRequirements {
         let workload = state.workload(&task.id.workload);
-let clashes = state.device_clashes(&task.id, task.devices);
+        let clashes = state.device_clashes(&task.id, task.devices);
         TaskRequirements {
             restore: Some(restore),
             source_node: task.node.clone(),
             floating_ip: Ok(task.floating_ip),
-            leftovers: leftovers(state, &task.id),device_clashes: clashes.map(|(node, other)| (node.clone(), other.clone())).collect(),
+            leftovers: leftovers(state, &task.id),
+            device_clashes: clashes.map(|(node, other)| (node.clone(), other.clone())).collect(),
             firewall: workload.is_some_and(|workload| TaskRequirements::of_spec(&workload.spec).firewall),
             ..TaskRequirements::of_template(template)
         }

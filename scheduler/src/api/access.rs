@@ -142,7 +142,7 @@ pub(super) fn objects_of(op: &Op) -> Vec<String> {
             [format!("task/{}", request.task)].into_iter().chain(named).collect()
         }
         Op::DeleteCheckpoint { name } => vec![format!("checkpoint/{name}")],
-        Op::RestoreCheckpoint { name, as_workload } => {
+        Op::RestoreCheckpoint { name, as_workload, .. } => {
             let workload = as_workload.iter().map(|name| format!("workload/{name}"));
             [format!("checkpoint/{name}")].into_iter().chain(workload).collect()
         }

@@ -68,14 +68,20 @@ impl CheckpointService for Api {
         &self,
         request: Request<wire::RestoreCheckpointRequest>,
     ) -> RpcResult<wire::Task> {
-        let wire::RestoreCheckpointRequest { name, as_workload, etag, request_id, validate_only } =
-            request.into_inner();
+        let wire::RestoreCheckpointRequest {
+            name,
+            as_workload,
+            allow_file_renumbering,
+            etag,
+            request_id,
+            validate_only,
+        } = request.into_inner();
         let (name, as_workload) =
             (wire::Checkpoint::id(&name)?, parse_optional(&as_workload, "as_workload")?);
         let op = if_match(
             wire::Checkpoint::change(&name),
             &etag,
-            Op::RestoreCheckpoint { name: name.clone(), as_workload },
+            Op::RestoreCheckpoint { name: name.clone(), as_workload, allow_file_renumbering },
         );
         match self.write(op, WriteOptions { request_id, validate_only }).await? {
             (state, Reply::Task { task }) => self.written(&state, &task).map(Response::new),

@@ -213,6 +213,7 @@ impl Kind for wire::Migration {
             bytes: m.stats.bytes.total(),
             sent: Some(m.stats.bytes.into()),
             frozen_bytes: m.stats.frozen_bytes,
+            files_renumbered: m.stats.files_renumbered,
             memory_bytes: m.stats.memory_bytes,
             freeze: from_us(m.stats.freeze_us),
             throttle_percent: m.stats.throttle_percent,

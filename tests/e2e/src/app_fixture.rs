@@ -4,7 +4,7 @@
 //! Clients are started in the client container with `clusterctl exec`, so they reach the application over the
 //! cluster network. [`with_app`] appends the migrations' statistics to `target/programs.jsonl`.
 
-use crate::cluster::{Cluster, ClusterSize, repository, with_cluster};
+use crate::cluster::{Cluster, ClusterSize, repository, with_cluster, with_handover};
 use crate::side_effects::check_no_side_effects;
 use crate::view::Migration;
 use crate::wait;
@@ -47,6 +47,9 @@ pub struct AppSpec<'a> {
     /// Mount path of the application's volume. Empty for no volume.
     pub volume: &'a str,
     pub systemd: bool,
+    /// Whether the application depends on its device numbers. The nodes share a kernel, so they then
+    /// hand its mounts over. Otherwise they copy its files.
+    pub identifies_files: bool,
 }
 
 /// Default settings that suit most applications.
@@ -60,6 +63,7 @@ pub const DEFAULT_APP: AppSpec<'static> = AppSpec {
     budget: "100ms",
     volume: "",
     systemd: false,
+    identifies_files: false,
 };
 
 /// A running application and its client container.
@@ -81,7 +85,8 @@ pub struct BackgroundClient<'s> {
 
 /// Starts a cluster with the application and its client container, runs `body`, and audits the cluster.
 pub fn with_app(app: AppSpec<'_>, body: impl FnOnce(&mut AppFixture<'_>) -> Result<()>) -> Result<()> {
-    with_cluster(app.name, SIZE, |cluster| {
+    let with_nodes = if app.identifies_files { with_handover } else { with_cluster };
+    with_nodes(app.name, SIZE, |cluster: &mut Cluster| {
         let mut fixture = AppFixture::deploy(cluster, app)?;
         let result = body(&mut fixture);
         if result.is_err() {
@@ -160,6 +165,7 @@ fn manifest(app: AppSpec<'_>) -> Result<String> {
     if !budget.is_empty() {
         spec["migration"] = json!({ "downtimeBudget": budget, "timeout": "1m", "onTimeout": "force" });
     }
+    spec["migration"]["allowFileRenumbering"] = json!(!app.identifies_files);
     Ok(json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": name }, "spec": spec })
         .to_string())
 }

@@ -77,11 +77,22 @@ pub fn with_limits(
     )
 }
 
+/// Like [`with_cluster`], but the nodes hand their mounts over, so that files keep their device numbers.
+pub fn with_handover(
+    name: &str,
+    size: ClusterSize,
+    body: impl FnOnce(&mut Cluster) -> Result<()>,
+) -> Result<()> {
+    run(name, size, NodeOptions { hands_over_mounts: true, ..NodeOptions::default() }, body)
+}
+
 /// How the nodes differ from the defaults of `clusterctl local up`.
 #[derive(Debug, Clone, Copy, Default)]
 struct NodeOptions<'a> {
     disk_mib: Option<u64>,
     flags: &'a [&'a str],
+    /// Unless this is set, migrations copy files for real.
+    hands_over_mounts: bool,
 }
 
 /// Like [`with_cluster`], but gives each node its own filesystem of `disk_mib` MiB.
@@ -169,7 +180,8 @@ impl Cluster {
         if let Some(mib) = hardware.disk_mib {
             disks::mount_all(cluster.data_dirs(), mib)?;
         }
-        cluster.up_with(hardware.flags).inspect_err(|_| cluster.print_diagnostics())?;
+        let copying: &[&str] = if hardware.hands_over_mounts { &[] } else { &["--copy-files"] };
+        cluster.up_with(&[hardware.flags, copying].concat()).inspect_err(|_| cluster.print_diagnostics())?;
         // Disable the load balancer, because most tests control placement themselves.
         cluster.ctl(&["balancer", "--mode", "off"])?;
         cluster.markers = ClusterMarkers::of(&cluster)?;

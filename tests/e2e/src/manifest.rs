@@ -60,7 +60,8 @@ spec:
     )
 }
 
-/// Returns a manifest for one task that runs a Python script as root.
+/// Returns a manifest for one task that runs a Python script as root. It may hold file locks, although
+/// the nodes of most test clusters copy files on one kernel.
 #[must_use]
 pub fn python(name: &str, program: &str) -> String {
     let container = serde_json::json!({
@@ -73,15 +74,19 @@ metadata: {{ name: {name} }}
 spec:
   type: service
   template: {{ terminationGracePeriod: 0s, containers: [{container}] }}
-  migration: {{ downtimeBudget: 5s }}
+  migration: {{ downtimeBudget: 5s, allowFileRenumbering: true }}
 "
     )
 }
 
 /// Returns a manifest that runs `dray-load` with `arguments` and a memory limit. `migration` is the migration
-/// policy in YAML.
+/// policy as a YAML mapping in braces.
 #[must_use]
 pub fn load(name: &str, replicas: u32, arguments: &[&str], memory_mib: u64, migration: &str) -> String {
+    let takes_locks =
+        arguments.iter().any(|argument| argument.starts_with("--files") || *argument == "--everything");
+    let migration =
+        migration.replacen('{', if takes_locks { "{ allowFileRenumbering: true," } else { "{" }, 1);
     let arguments = serde_json::Value::from(arguments.to_vec());
     format!(
         "apiVersion: dray/v1

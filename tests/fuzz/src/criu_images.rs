@@ -42,6 +42,7 @@ fn restore_spec(dir: &Path) -> Result<RestoreSpec> {
     std::os::unix::fs::symlink("/run", root.join("var"))?;
     let mount = |path: &str| MountSource { path: path.into(), source: root.join("run") };
     Ok(RestoreSpec {
+        shares_files: false,
         mounts: vec![mount("/data"), mount("/proc/keys")],
         images,
         root,

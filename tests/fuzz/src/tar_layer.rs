@@ -4,7 +4,9 @@
 use crate::{parts, scratch};
 use anyhow::Result;
 use container_archive::Destination;
-use container_image::{CommitOptions, ImageConfig, ImageFiles, ImageStore, ImportOptions, UnpackLimits};
+use container_image::{
+    CommitOptions, ImageConfig, ImageFiles, ImageStore, ImportOptions, UnpackLimits, stack_in_directories,
+};
 use std::path::Path;
 use tar::{Builder, EntryType, Header};
 
@@ -33,7 +35,7 @@ fn stack(store: &ImageStore, archives: &[Vec<u8>]) -> Result<()> {
         let commit = CommitOptions { reference: top.reference, created, created_by, comment };
         top = store.commit(&top.image, &**layer, &commit)?;
     }
-    let layers = store.stack(&top.image, &LIMITS)?;
+    let layers = stack_in_directories(archives, store.root(), &LIMITS)?;
     for path in ["/top/file", "/top/escape", "/top/parent/canary"] {
         let content = ImageFiles::new(&layers).head(Path::new(path), 16);
         assert!(!content.is_ok_and(|content| content == b"intact"), "{path} is outside the image");
@@ -49,7 +51,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         (EntryType::Regular, "top/file", "content"),
         (EntryType::Link, "top/link", "top/file"),
         (EntryType::Symlink, "top/escape", "../../canary"),
-        (EntryType::Symlink, "top/parent", "../../../../.."),
+        (EntryType::Symlink, "top/parent", "../../.."),
         (EntryType::Fifo, "top/fifo", ""),
     ]);
     let upper = archive(&[

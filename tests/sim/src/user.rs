@@ -229,7 +229,7 @@ impl User {
             return Op::DeleteCheckpoint { name };
         }
         let as_workload = fabric.rng.chance(200).then(|| workload("copy"));
-        Op::RestoreCheckpoint { name, as_workload }
+        Op::RestoreCheckpoint { name, as_workload, allow_file_renumbering: false }
     }
 
     /// Retries the pending counter increment if it has timed out, or starts the next one.

@@ -250,6 +250,7 @@ items:
     onTimeout: cancel
     bandwidthBytesPerSecond: 209715200
     verify: state
+    allowFileRenumbering: false
   forced: false
   history:
   - phase: requested
@@ -304,6 +305,7 @@ items:
   freeze: 78ms 700us
   throttlePercent: 0
   deadline: "2023-11-14T22:14:20.000Z"
+  filesRenumbered: false
 - apiVersion: dray/v1
   kind: Migration
   metadata:
@@ -326,6 +328,7 @@ items:
     onTimeout: cancel
     bandwidthBytesPerSecond: 209715200
     verify: state
+    allowFileRenumbering: false
   forced: false
   history:
   - phase: requested
@@ -339,6 +342,7 @@ items:
   memoryBytes: 0
   throttlePercent: 0
   deadline: "2023-11-14T22:14:20.000Z"
+  filesRenumbered: false
 - apiVersion: dray/v1
   kind: Migration
   metadata:
@@ -361,6 +365,7 @@ items:
     onTimeout: cancel
     bandwidthBytesPerSecond: 209715200
     verify: state
+    allowFileRenumbering: false
   forced: false
   progress:
     round: 2
@@ -391,6 +396,7 @@ items:
   memoryBytes: 0
   throttlePercent: 0
   deadline: "2023-11-14T22:14:20.000Z"
+  filesRenumbered: false
 - apiVersion: dray/v1
   kind: Checkpoint
   metadata:

@@ -3,6 +3,7 @@
 //! CRIU does that for a deleted file that still has another link ("link remap"): it links a stand-in to the old path, opens
 //! that, and removes both names. So the patch turns each use of the ghost file into such a remap.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -77,6 +78,32 @@ fn ghost(path: &Path, image: &[u8]) -> Result<Ghost, MalformedMessage> {
         mode: header.number(GHOST_MODE)?,
         size: header.has(GHOST_SIZE).then(|| header.long(GHOST_SIZE)).transpose()?,
         times: [time(GHOST_TIMES[0])?, time(GHOST_TIMES[1])?],
+    })
+}
+
+/// Makes all uses of a deleted file refer to one ghost. CRIU makes a ghost for each use if the inode
+/// number has more than 32 bits, as those of an image's files do, and would restore separate files.
+pub fn merge_duplicates(images: &Path) -> Result<(), ImagePatchError> {
+    let remaps = images.join("remap-fpath.img");
+    if !remaps.exists() {
+        return Ok(());
+    }
+
+    let mut first_by_id = BTreeMap::new();
+    let mut replacements = BTreeMap::new();
+    for ghost in list(images)? {
+        replacements.insert(ghost.number, *first_by_id.entry(ghost.id).or_insert(ghost.number));
+    }
+
+    edit_entries(&remaps, |remaps| {
+        for remap in remaps {
+            if remap.number(REMAP_KIND)? == KIND_GHOST
+                && let Some(first) = replacements.get(&remap.number(REMAP_STAND_IN)?)
+            {
+                remap.set_numbers(REMAP_STAND_IN, [*first]);
+            }
+        }
+        Ok(())
     })
 }
 

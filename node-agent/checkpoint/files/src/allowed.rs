@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use crate::attributes::is_local;
+use crate::attributes::{ORIGIN, ORIGIN_BYTES, is_local};
 use crate::record::{Attribute, Entry, EntryKind};
 
 /// Restrictions on the file types, owners and extended attributes in a directory tree received from another
@@ -61,7 +61,9 @@ impl TreePolicy {
     fn allows(&self, entry: &Entry, Attribute { name, value }: &Attribute) -> bool {
         let is_overlaid = self.purpose == TreePurpose::Layer && entry.kind() == EntryKind::Directory;
         match name.as_slice() {
-            b"trusted.overlay.opaque" => is_overlaid,
+            b"trusted.overlay.opaque" | b"trusted.overlay.impure" => is_overlaid,
+            // Overlayfs looks for the origin only in the layers of the container's own image.
+            ORIGIN => self.purpose == TreePurpose::Layer && matches!(value.len(), 0 | ORIGIN_BYTES),
             // Overlayfs resolves this path within the layers of the container's own image.
             b"trusted.overlay.redirect" => {
                 is_overlaid && value.split(|byte| *byte == b'/').all(|name| name != b"..")

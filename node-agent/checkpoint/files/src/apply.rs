@@ -6,12 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
 
-use rustix::fs::{AtFlags, FallocateFlags, fallocate, fstat, ftruncate, linkat, unlinkat};
+use rustix::fs::{AtFlags, FallocateFlags, fallocate, fstat, ftruncate, linkat};
 use rustix::io::{Errno, pwrite};
 
 use crate::FileRoundStats;
 use crate::blocks::BlockChecksums;
-use crate::create::{create, create_node, reopen, set_metadata, set_times};
+use crate::create::{remove_node, reopen, set_metadata, set_times};
+use crate::inodes::Numbering;
 use crate::record::{
     BLOCK_BYTES, Block, End, Entry, EntryKind, Hole, Remove, TreeRecord, path_of, split_checked,
 };
@@ -26,6 +27,7 @@ const STAT_BLOCK_BYTES: u64 = 512;
 pub(super) struct RoundApplier<'a> {
     root: &'a TreeRoot,
     tree: &'a mut TreeModel,
+    numbering: &'a mut Numbering,
     parent: ParentCache,
     open: Option<OpenFile>,
     /// Directories whose modification times are set only at the end of the file transfer round, because
@@ -51,9 +53,23 @@ struct OpenFile {
 }
 
 impl<'a> RoundApplier<'a> {
-    pub(super) fn new(root: &'a TreeRoot, tree: &'a mut TreeModel, max_bytes: u64) -> Self {
+    pub(super) fn new(
+        root: &'a TreeRoot,
+        tree: &'a mut TreeModel,
+        numbering: &'a mut Numbering,
+        max_bytes: u64,
+    ) -> Self {
         let (directories, summary) = (BTreeMap::new(), FileRoundStats::default());
-        Self { root, tree, parent: ParentCache::default(), open: None, directories, max_bytes, summary }
+        Self {
+            root,
+            tree,
+            numbering,
+            parent: ParentCache::default(),
+            open: None,
+            directories,
+            max_bytes,
+            summary,
+        }
     }
 
     pub(super) fn summary(self) -> FileRoundStats {
@@ -65,6 +81,7 @@ impl<'a> RoundApplier<'a> {
     pub(super) fn apply_record(&mut self, record: TreeRecord<'_>) -> Result<Option<End>, TreeApplyError> {
         match record {
             TreeRecord::Start(_) => return invalid_stream("duplicate start record"),
+            TreeRecord::Reserve(entry) => self.numbering.reserve(&entry)?,
             TreeRecord::Remove(remove) => self.remove(&remove)?,
             TreeRecord::Entry(entry) => self.entry(entry)?,
             TreeRecord::Block(block) => self.block(&block)?,
@@ -80,14 +97,16 @@ impl<'a> RoundApplier<'a> {
     fn remove(&mut self, remove: &Remove) -> Result<(), TreeApplyError> {
         self.close_file()?;
         let (_, name) = split_checked(&remove.path)?;
-        let Some((kind, _)) = self.tree.remove(&remove.path) else {
+        let Some((kind, gone)) = self.tree.remove(&remove.path) else {
             return invalid_stream("removal of a path that does not exist");
         };
-        let directory = kind == EntryKind::Directory;
-        let flags = if directory { AtFlags::REMOVEDIR } else { AtFlags::empty() };
-        let parent = self.parent(&remove.path)?;
-        unlinkat(parent, name, flags).map_err(|cause| failed("remove", &remove.path, cause))?;
-        if directory {
+
+        let parent = open_parent(&mut self.parent, self.root, &remove.path)?;
+        let removed =
+            if gone.is_some() { self.numbering.remove_last(parent, name) } else { remove_node(parent, name) };
+        removed.map_err(|cause| failed("remove", &remove.path, cause))?;
+
+        if kind == EntryKind::Directory {
             self.directories.remove(&remove.path);
             self.parent = ParentCache::default();
         }
@@ -107,6 +126,11 @@ impl<'a> RoundApplier<'a> {
             };
         }
         split_checked(&entry.path)?;
+        // The staging directory of a tmpfs exists without being part of the tree.
+        if matches!(self.numbering, Numbering::Tmpfs { .. }) && self.tree.node(parent(&entry.path)).is_none()
+        {
+            return invalid_stream("entry in a directory that does not exist");
+        }
         let compatible = self.tree.node(&entry.path).map(|(_, node)| node.is_compatible(&entry));
         match (compatible, entry.kind()) {
             (Some(false), _) => invalid_stream("entry conflicts with an existing one that was not removed"),
@@ -118,8 +142,7 @@ impl<'a> RoundApplier<'a> {
             (None, EntryKind::HardLink) => self.link(&entry),
             (None, EntryKind::File) => self.create(entry),
             (None, _) => {
-                let (parent, name) = self.locate(&entry.path)?;
-                create_node(parent, name, &entry)?;
+                self.create_node(&entry)?;
                 self.apply_metadata(entry)
             }
         }
@@ -162,9 +185,15 @@ impl<'a> RoundApplier<'a> {
         let Some(blocks) = BlockChecksums::with_block_size(entry.block_bytes) else {
             return invalid_stream("invalid block size");
         };
+        self.create_node(&entry)?;
         let (parent, name) = self.locate(&entry.path)?;
-        let fd = create(parent, name, &entry)?;
+        let fd = reopen(parent, name, &entry)?;
         self.open(fd, entry, blocks)
+    }
+
+    fn create_node(&mut self, entry: &Entry) -> Result<(), TreeApplyError> {
+        let (_, name) = split_checked(&entry.path)?;
+        self.numbering.create(open_parent(&mut self.parent, self.root, &entry.path)?, name, entry)
     }
 
     fn reopen(&mut self, entry: Entry) -> Result<(), TreeApplyError> {
@@ -243,12 +272,16 @@ impl<'a> RoundApplier<'a> {
     /// Returns the open parent directory of `path`, and the last path component.
     fn locate<'p>(&mut self, path: &'p [u8]) -> Result<(&OwnedFd, &'p OsStr), TreeApplyError> {
         let name = if path.is_empty() { OsStr::new(".") } else { split_checked(path)?.1 };
-        Ok((self.parent(path)?, name))
+        Ok((open_parent(&mut self.parent, self.root, path)?, name))
     }
+}
 
-    fn parent(&mut self, path: &[u8]) -> Result<&OwnedFd, TreeApplyError> {
-        self.parent.open(self.root, path).map_err(|cause| failed("open directory", parent(path), cause))
-    }
+fn open_parent<'c>(
+    cache: &'c mut ParentCache,
+    root: &TreeRoot,
+    path: &[u8],
+) -> Result<&'c OwnedFd, TreeApplyError> {
+    cache.open(root, path).map_err(|cause| failed("open directory", parent(path), cause))
 }
 
 impl OpenFile {

@@ -14,9 +14,7 @@ use crate::record::Attribute;
 /// Node-local extended attributes, which are meaningless on another node: overlayfs layer bookkeeping
 /// (Documentation/filesystems/overlayfs.rst), security labels from the node's policy, and XFS and btrfs
 /// internals.
-const NODE_LOCAL_XATTRS: [&[u8]; 13] = [
-    b"trusted.overlay.origin",
-    b"trusted.overlay.impure",
+const NODE_LOCAL_XATTRS: [&[u8]; 11] = [
     b"trusted.overlay.nlink",
     b"trusted.overlay.upper",
     b"trusted.overlay.uuid",
@@ -29,6 +27,16 @@ const NODE_LOCAL_XATTRS: [&[u8]; 13] = [
     b"trusted.SGI_ACL_DEFAULT",
     b"btrfs.compression",
 ];
+
+/// Names the file of the image from which a file was copied up, and whose inode number it shows.
+pub(super) const ORIGIN: &[u8] = b"trusted.overlay.origin";
+
+/// The length of an [`ORIGIN`] on ext4 (`struct ovl_fb`): a header, the layer's UUID, an inode number
+/// and a generation.
+pub(super) const ORIGIN_BYTES: usize = 29;
+
+/// Where the generation starts. It is random on each node, and ext4 accepts zero for any.
+const ORIGIN_GENERATION_AT: usize = 25;
 
 /// Maximum size of an extended attribute's value, and of a file's list of attribute names (xattr(7)).
 const XATTR_BYTES_MAX: usize = 1 << 16;
@@ -47,6 +55,9 @@ pub(super) fn read(directory: &OwnedFd, name: &OsStr) -> Result<Option<Vec<Attri
         value.clear();
         value.reserve(XATTR_BYTES_MAX);
         lgetxattr(&entry, name.as_slice(), spare_capacity(&mut value))?;
+        if name == ORIGIN && value.len() == ORIGIN_BYTES {
+            value[ORIGIN_GENERATION_AT..].fill(0);
+        }
         bytes += name.len() + value.len();
         if bytes > TOTAL_BYTES_MAX {
             return Ok(None);

@@ -9,6 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, openat, readlinkat, statat};
 
+use crate::attributes::{self, ORIGIN};
 use crate::record::path_of;
 use crate::root::{TreeRoot, joined, names};
 use crate::scan::size;
@@ -16,7 +17,7 @@ use checkpoint_process::checksums::Checksums;
 
 /// Computes the checksums of a directory tree that isn't being modified. Ownership is omitted, because a
 /// checkpoint may be restored with different UIDs and GIDs.
-pub(super) fn of_tree(root: &TreeRoot, prefix: &str) -> io::Result<Checksums> {
+pub(super) fn of_tree(root: &TreeRoot, prefix: &str, with_inodes: bool) -> io::Result<Checksums> {
     let (mut sums, mut pending) = (Checksums::default(), vec![Vec::new()]);
     while let Some(parent) = pending.pop() {
         let directory = root.directory(&path_of(&parent))?;
@@ -27,10 +28,24 @@ pub(super) fn of_tree(root: &TreeRoot, prefix: &str) -> io::Result<Checksums> {
             let label = format!("{prefix}/{}", path.escape_ascii());
             let kind = add_entry(&directory, name, &label, &mut sums)
                 .map_err(|cause| io::Error::new(cause.kind(), format!("failed to read {label}: {cause}")))?;
+            if with_inodes {
+                sums.add_item(&format!("the identity of {label}"), identity(&directory, name)?)?;
+            }
             pending.extend((kind == FileType::Directory).then_some(path));
         }
     }
     Ok(sums)
+}
+
+/// Describes what decides the inode number that a container sees.
+fn identity(directory: &OwnedFd, name: &OsStr) -> io::Result<String> {
+    let inode = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?.st_ino;
+    let attributes = attributes::read(directory, name)?.unwrap_or_default();
+
+    Ok(match attributes.iter().find(|attribute| attribute.name == ORIGIN) {
+        Some(origin) => format!("inode {inode}, copied up from {}", origin.value.escape_ascii()),
+        None => format!("inode {inode}"),
+    })
 }
 
 fn add_entry(directory: &OwnedFd, name: &OsStr, label: &str, sums: &mut Checksums) -> io::Result<FileType> {

@@ -6,19 +6,13 @@ use std::os::unix::ffi::OsStrExt;
 
 use rustix::fs::{
     AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, UTIME_OMIT, Uid, chmodat, chownat, fstat,
-    makedev, mkdirat, mknodat, openat, symlinkat, utimensat,
+    makedev, mkdirat, mknodat, openat, symlinkat, unlinkat, utimensat,
 };
 use rustix::io::Errno;
 
 use crate::attributes;
 use crate::error::{TreeApplyError, failed};
 use crate::record::{Entry, EntryKind};
-
-/// Creates an empty regular file and opens it for writing.
-pub(super) fn create(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<OwnedFd, TreeApplyError> {
-    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    openat(parent, name, flags, Mode::RUSR | Mode::WUSR).map_err(|cause| failed("create", &entry.path, cause))
-}
 
 /// Opens an existing regular file to write changed blocks.
 pub(super) fn reopen(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<OwnedFd, TreeApplyError> {
@@ -30,7 +24,7 @@ pub(super) fn reopen(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<Ow
     open().map_err(|cause| failed("open", &entry.path, cause))
 }
 
-/// Creates a directory entry that has no content: a directory, symlink, device node, FIFO or socket.
+/// Creates an empty file or directory, or a symlink, device node, FIFO or socket.
 pub(super) fn create_node(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<(), TreeApplyError> {
     let mode = Mode::from_bits_truncate(entry.mode);
     let node = |kind, device| mknodat(parent, name, kind, mode, device);
@@ -42,9 +36,18 @@ pub(super) fn create_node(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Resu
         EntryKind::BlockDevice => node(FileType::BlockDevice, device),
         EntryKind::Fifo => node(FileType::Fifo, 0),
         EntryKind::Socket => node(FileType::Socket, 0),
-        EntryKind::File | EntryKind::HardLink | EntryKind::Unknown => Err(Errno::INVAL),
+        EntryKind::File => mknodat(parent, name, FileType::RegularFile, Mode::RUSR | Mode::WUSR, 0),
+        EntryKind::HardLink | EntryKind::Unknown => Err(Errno::INVAL),
     };
     made.map_err(|cause| failed("create", &entry.path, cause))
+}
+
+/// Removes a file or an empty directory.
+pub(super) fn remove_node(parent: &OwnedFd, name: &OsStr) -> Result<(), Errno> {
+    match unlinkat(parent, name, AtFlags::empty()) {
+        Err(Errno::ISDIR) => unlinkat(parent, name, AtFlags::REMOVEDIR),
+        removed => removed,
+    }
 }
 
 /// Sets a file's owner, mode and extended attributes. The owner comes first, because `chown` clears setuid

@@ -30,12 +30,9 @@ pub enum TreeSendError {
     OtherFileSystem { path: PathBuf },
     #[error("extended attributes of {path} exceed the size limit for a transfer")]
     Attributes { path: PathBuf },
-    /// A container's tmpfs is no longer at its mount point.
-    #[error("no tmpfs is mounted at {path}")]
-    NotMounted {
-        /// The mount point, as seen in the container.
-        path: PathBuf,
-    },
+    /// A file in a tmpfs had no name, or was being renamed, when files with higher numbers were sent.
+    #[error("{path} appeared too late to keep its inode number; try again")]
+    LateInode { path: PathBuf },
     /// A file changed during a transfer round in which the container was supposed to be frozen.
     #[error("{path} changed while it was being sent")]
     Changed { path: PathBuf },
@@ -77,6 +74,11 @@ pub enum TreeApplyError {
     /// A received file has a type, owner or extended attribute that the [`crate::TreePolicy`] forbids.
     #[error("rejected transferred file {path:?}: it {reason}")]
     Forbidden { path: PathBuf, reason: String },
+    /// The inode number is reserved, taken or beyond the file system's last one.
+    #[error("cannot give {path:?} the inode number {inode}")]
+    Inode { path: PathBuf, inode: u64 },
+    #[error("failed to set ext4's inode_goal")]
+    InodeGoal(#[source] io::Error),
     #[error("destination directory {path} is not empty")]
     NotEmpty { path: PathBuf },
     /// The received directory tree has too many files, or their paths are too long.

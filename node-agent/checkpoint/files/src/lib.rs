@@ -3,7 +3,7 @@
 //! Used for all files that migrate with a container: its overlayfs upper directory, its `/dev/shm`, and the
 //! CRIU images. The transfer preserves ownership, modes, times, extended attributes (and thus opaque overlay
 //! directories), hard links, holes, symlinks, device nodes (and thus overlay whiteouts, character device
-//! 0:0), FIFOs and sockets. It omits overlayfs attributes that refer to the local node's layers.
+//! 0:0), FIFOs and sockets. On request, it also preserves inode numbers ([`inodes`]).
 //!
 //! ```text
 //! source node: scan -> plan -> send --frames of records--> target node: validate -> apply
@@ -25,8 +25,10 @@ mod error;
 mod frame;
 #[cfg(test)]
 mod hostile;
+mod inodes;
 mod mapped;
 mod record;
+mod reserve;
 mod root;
 mod round;
 mod scan;
@@ -40,6 +42,7 @@ pub use allowed::{TreePolicy, TreePurpose};
 pub use error::TreeApplyError;
 pub use error::TreeSendError;
 pub use frame::FrameError;
+pub use inodes::TMPFS_INODE_MAX;
 pub use record::{DecodeError, InvalidPath};
 pub use source::{TreeSender, TreeState};
 pub use target::{TreeReceiver, sync};
@@ -77,4 +80,6 @@ pub struct PendingFileChanges {
     /// Estimated bytes of file content to send. A file that has had an incremental update counts with the
     /// size of the last one; any other changed file counts in full.
     pub send_bytes: u64,
+    /// How many inode numbers the target would have to count through in a tmpfs.
+    pub new_inodes: u64,
 }

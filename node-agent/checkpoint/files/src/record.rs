@@ -1,13 +1,14 @@
 //! The records of the file transfer stream, one per frame.
 //!
 //! ```text
-//! Start, { Remove | Entry, (Block | Hole)* }*, End
+//! Start, Reserve*, { Remove | Entry, (Block | Hole)* }*, End
 //! ```
 //!
 //! One stream is one round, and describes how to turn the target's tree into the source's. An `Entry` creates
 //! a missing path (regular files start empty) or updates the metadata of an existing one. A directory's entry
 //! precedes those of its children. `Block` and `Hole` records apply to the preceding file entry, in ascending
 //! order; ranges that they don't cover are unchanged.
+//! `Reserve` records create the new inodes of a tmpfs, in ascending order ([`crate::inodes`]).
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -17,7 +18,7 @@ use prost::{Enumeration, Message};
 use thiserror::Error;
 
 /// Version of the file transfer stream format.
-pub(super) const FORMAT: u32 = 2;
+pub(super) const FORMAT: u32 = 3;
 
 /// Maximum size of a block of file data in the file transfer stream.
 pub(super) const BLOCK_BYTES: usize = 256 << 10;
@@ -31,6 +32,7 @@ const NAME_BYTES_MAX: usize = 255;
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum TreeRecord<'a> {
     Start(Start),
+    Reserve(Entry),
     Remove(Remove),
     Entry(Entry),
     Block(Block<'a>),
@@ -51,12 +53,14 @@ const BLOCK: u8 = 3;
 const REMOVE: u8 = 4;
 const HOLE: u8 = 5;
 const END: u8 = 6;
+const RESERVE: u8 = 7;
 
 impl<'a> TreeRecord<'a> {
     /// Encodes the file transfer record as a header and a borrowed data slice. Only a `Block` has data.
     pub(super) fn encode(&self) -> (Vec<u8>, &'a [u8]) {
         match self {
             Self::Start(start) => (tagged(START, start), &[]),
+            Self::Reserve(entry) => (tagged(RESERVE, entry), &[]),
             Self::Remove(remove) => (tagged(REMOVE, remove), &[]),
             Self::Entry(entry) => (tagged(ENTRY, entry), &[]),
             Self::Hole(hole) => (tagged(HOLE, hole), &[]),
@@ -72,6 +76,7 @@ impl<'a> TreeRecord<'a> {
         let (tag, rest) = payload.split_first().ok_or(DecodeError::Kind)?;
         match *tag {
             START => Ok(Self::Start(Start::decode(rest)?)),
+            RESERVE => Ok(Self::Reserve(Entry::decode(rest)?)),
             REMOVE => Ok(Self::Remove(Remove::decode(rest)?)),
             ENTRY => Ok(Self::Entry(Entry::decode(rest)?)),
             HOLE => Ok(Self::Hole(Hole::decode(rest)?)),
@@ -185,6 +190,9 @@ pub(super) struct Entry {
     /// Block size for the checksums of a regular file.
     #[prost(uint32, tag = "13")]
     pub(super) block_bytes: u32,
+    /// The inode number that the file must get, or zero for any.
+    #[prost(uint64, tag = "14")]
+    pub(super) inode: u64,
 }
 
 /// One extended attribute.

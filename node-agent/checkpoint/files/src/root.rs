@@ -5,21 +5,12 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use nix::sched::{CloneFlags, setns, unshare};
-use rustix::fs::{
-    AtFlags, Dir, Mode, OFlags, ResolveFlags, Stat, StatxAttributes, StatxFlags, fstat, fstatfs, open,
-    openat2, statx,
-};
+use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, Stat, fstat, fstatfs, open, openat2};
 use rustix::io::Errno;
-use rustix::mount::{OpenTreeFlags, open_tree};
 
 /// `openat2` flags that stay beneath the directory and follow no symlinks.
 const RESOLVE_BENEATH: ResolveFlags =
     ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
-
-/// `openat2` flags for absolute paths, which treat the directory as `/` and follow no symlinks.
-const RESOLVE_IN_ROOT: ResolveFlags =
-    ResolveFlags::IN_ROOT.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
 
 /// The open root directory of a transferred directory tree. Path lookups can't escape it.
 #[derive(Debug)]
@@ -33,25 +24,7 @@ pub(super) struct TreeRoot {
 
 impl TreeRoot {
     pub(super) fn open(path: &Path) -> Result<Self, Errno> {
-        Self::of(open(path, directory(), Mode::empty())?)
-    }
-
-    /// Opens the tmpfs mounted at `path` in a container, if there is one. The container's processes can
-    /// change their root (`container`) or plant symlinks at any time, so no symlink is followed and the
-    /// result must be the root of a mount.
-    pub(super) fn open_tmpfs(container: &Path, path: &Path) -> Result<Option<Self>, Errno> {
-        let namespace = container.with_file_name("ns/mnt");
-        let container = open(container, directory(), Mode::empty())?;
-        let fd = openat2(&container, path, directory(), Mode::empty(), RESOLVE_IN_ROOT)?;
-        let is_mount = statx(&fd, "", AtFlags::EMPTY_PATH, StatxFlags::empty())?
-            .stx_attributes
-            .contains(StatxAttributes::MOUNT_ROOT);
-        // If the mount can't be cloned, a scan rejects the tree when it finds a submount.
-        let fd = clone_without_submounts(&fd, &namespace).unwrap_or(fd);
-        Ok(Some(Self::of(fd)?).filter(|root| is_mount && root.tmpfs))
-    }
-
-    fn of(fd: OwnedFd) -> Result<Self, Errno> {
+        let fd = open(path, directory(), Mode::empty())?;
         let device = fstat(&fd)?.st_dev;
         let tmpfs = fstatfs(&fd)?.f_type == libc::TMPFS_MAGIC;
         Ok(Self { fd, device, tmpfs })
@@ -86,20 +59,6 @@ impl ParentCache {
         };
         Ok(&self.0.insert(open).1)
     }
-}
-
-/// Opens a non-recursive clone of a mount. The clone omits submounts, such as secrets in `/run`, and shows
-/// the mount points beneath them, which the migration's target node needs. Only a thread in the mount's
-/// namespace may clone it (open_tree(2)).
-fn clone_without_submounts(mount: &OwnedFd, namespace: &Path) -> Option<OwnedFd> {
-    let namespace = std::fs::File::open(namespace).ok()?;
-    let copy = || {
-        unshare(CloneFlags::CLONE_FS).and_then(|()| setns(namespace, CloneFlags::CLONE_NEWNS)).ok()?;
-        let flags =
-            OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
-        openat2(open_tree(mount, "", flags).ok()?, ".", directory(), Mode::empty(), RESOLVE_BENEATH).ok()
-    };
-    std::thread::scope(|scope| scope.spawn(copy).join().ok()?)
 }
 
 fn directory() -> OFlags {

@@ -7,9 +7,7 @@ use std::io::Write;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{
-    AtFlags, FileType, Mode, OFlags, SeekFrom, Stat, fstat, major, minor, openat, readlinkat, seek, statat,
-};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, SeekFrom, Stat, fstat, openat, readlinkat, seek, statat};
 use rustix::io::Errno;
 
 use crate::blocks::BlockChecksums;
@@ -18,8 +16,9 @@ use crate::error::TreeSendError;
 use crate::frame::FrameWriter;
 use crate::mapped::MappedFiles;
 use crate::record::{Entry, EntryKind, Remove, TreeRecord, path_of, split_checked};
+use crate::reserve::Reservations;
 use crate::root::{ParentCache, TreeRoot, parent};
-use crate::scan::{FileStamp, ctime_of, kind_of, read_error, size};
+use crate::scan::{FileStamp, ctime_of, entry_from_stat, read_error};
 use crate::tree::{NodeId, TreeModel};
 use crate::{FileReadStats, FileRoundStats, attributes};
 
@@ -37,6 +36,8 @@ pub(super) struct RoundSender<'a, W> {
     /// timestamps changing.
     pub(super) settled_before: (i64, u64),
     pub(super) mapped: &'a MappedFiles,
+    /// `None` if the files needn't keep their inode numbers. Only a tmpfs reserves any.
+    pub(super) reservations: Option<&'a Reservations>,
     /// For each hard-linked inode, a path already sent to the target node, which further hard links can refer
     /// to.
     pub(super) link_targets: HashMap<u64, (NodeId, Vec<u8>)>,
@@ -75,7 +76,9 @@ impl<W: Write> RoundSender<'_, W> {
             return Ok(());
         }
         match self.try_send(path) {
-            Err(TreeSendError::Read { .. } | TreeSendError::Changed { .. }) if self.live => {
+            Err(
+                TreeSendError::Read { .. } | TreeSendError::Changed { .. } | TreeSendError::LateInode { .. },
+            ) if self.live => {
                 self.summary.skipped += 1;
                 Ok(())
             }
@@ -134,6 +137,9 @@ impl<W: Write> RoundSender<'_, W> {
             file = Some(opened);
         }
         let mut entry = entry_from_stat(path, &stat);
+        if self.reservations.is_some() && !path.is_empty() {
+            entry.inode = stat.st_ino;
+        }
         if entry.kind() == EntryKind::Symlink {
             let text = readlinkat(directory, name, Vec::new()).map_err(failed("read symlink"))?;
             entry.target = text.into_bytes();
@@ -164,6 +170,7 @@ impl<W: Write> RoundSender<'_, W> {
             let (path, kind) = (found.path.to_vec(), EntryKind::HardLink as i32);
             return self.announce(&Entry { path, kind, target, ..Entry::default() });
         }
+        self.check_inode_is_free(&found.entry)?;
         let blocks = BlockChecksums::for_file_size(found.entry.size);
         if found.file.is_some() {
             found.entry.block_bytes = blocks.block_size();
@@ -174,6 +181,23 @@ impl<W: Write> RoundSender<'_, W> {
             self.link_targets.insert(inode, (id, path.to_vec()));
         }
         Ok(())
+    }
+
+    /// Fails if the target can't give a new file its inode number in this round.
+    fn check_inode_is_free(&self, entry: &Entry) -> Result<(), TreeSendError> {
+        let Some(reservations) = self.reservations else { return Ok(()) };
+        let path = path_of(&entry.path);
+
+        if entry.path.is_empty() {
+            Ok(())
+        } else if self.tree.has_inode(entry.inode) {
+            // The number's former path has vanished since the scan. The next round removes it.
+            Err(TreeSendError::Changed { path })
+        } else if self.root.tmpfs && !reservations.contains(entry.inode) {
+            Err(TreeSendError::LateInode { path })
+        } else {
+            Ok(())
+        }
     }
 
     /// Sends the changes to a file or directory that already exists on the target node.
@@ -292,24 +316,4 @@ fn has_new_link(file: &OwnedFd, before: &Stat) -> bool {
     // link(2) sets the ctime before the link count. Seeking waits for the inode lock that it holds.
     let _position = seek(file, SeekFrom::Data(0));
     fstat(file).is_ok_and(|now| now.st_nlink > before.st_nlink)
-}
-
-/// Builds a file's metadata record for the file transfer stream from `stat`.
-fn entry_from_stat(path: &[u8], stat: &Stat) -> Entry {
-    let kind = kind_of(FileType::from_raw_mode(stat.st_mode));
-    let is_device = matches!(kind, EntryKind::CharacterDevice | EntryKind::BlockDevice);
-    let device = if is_device { stat.st_rdev } else { 0 };
-    Entry {
-        path: path.to_vec(),
-        kind: kind as i32,
-        mode: stat.st_mode & 0o7777,
-        uid: stat.st_uid,
-        gid: stat.st_gid,
-        mtime_seconds: stat.st_mtime,
-        mtime_nanoseconds: u32::try_from(stat.st_mtime_nsec).unwrap_or(0),
-        size: if kind == EntryKind::File { size(stat) } else { 0 },
-        major: major(device),
-        minor: minor(device),
-        ..Entry::default()
-    }
 }

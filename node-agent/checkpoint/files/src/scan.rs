@@ -1,14 +1,14 @@
 //! Scans a directory tree's metadata, without reading file content, to plan what the next file transfer round
 //! must send.
 
-use crate::record::{EntryKind, path_of, split_checked};
+use crate::record::{Entry, EntryKind, path_of, split_checked};
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use rustix::fs::{AtFlags, FileType, Stat, statat};
+use rustix::fs::{AtFlags, FileType, Stat, major, minor, statat};
 use rustix::io::Errno;
 
 use crate::error::TreeSendError;
@@ -84,6 +84,8 @@ pub(super) struct RoundPlan {
     pub(super) read_bytes: u64,
     /// Estimated bytes of changed file content to send.
     pub(super) send_bytes: u64,
+    /// The highest inode number in the tree.
+    pub(super) highest_inode: u64,
 }
 
 /// One metadata scan of a directory tree.
@@ -171,6 +173,7 @@ impl TreeScan<'_> {
 
     fn entry(&mut self, path: Vec<u8>, stat: &Stat) {
         self.tree.mark_seen(&path, self.generation);
+        self.plan.highest_inode = self.plan.highest_inode.max(stat.st_ino);
         match self.find(&path, stat) {
             Finding::Same => return,
             Finding::Changed => {}
@@ -187,7 +190,9 @@ impl TreeScan<'_> {
         let Some((id, node)) = self.tree.node(path) else { return Finding::New };
         let Some(stamp) = self.stamps.get(&id).copied() else { return Finding::New };
         let kind = kind_of(FileType::from_raw_mode(stat.st_mode));
-        if kind != node.kind {
+        // A directory with another number must be created again, and so must everything in it.
+        let is_renumbered = node.inode != 0 && node.inode != stat.st_ino;
+        if kind != node.kind || is_renumbered || self.plan.remove.contains(parent(path)) {
             return Finding::Replaced;
         }
         if kind != EntryKind::Directory {
@@ -252,4 +257,24 @@ pub(super) fn kind_of(found: FileType) -> EntryKind {
 
 pub(super) fn read_error(what: &'static str, path: &[u8], cause: Errno) -> TreeSendError {
     TreeSendError::Read { what, path: path_of(path), cause }
+}
+
+/// Builds a file's metadata record for the file transfer stream from `stat`.
+pub(super) fn entry_from_stat(path: &[u8], stat: &Stat) -> Entry {
+    let kind = kind_of(FileType::from_raw_mode(stat.st_mode));
+    let is_device = matches!(kind, EntryKind::CharacterDevice | EntryKind::BlockDevice);
+    let device = if is_device { stat.st_rdev } else { 0 };
+    Entry {
+        path: path.to_vec(),
+        kind: kind as i32,
+        mode: stat.st_mode & 0o7777,
+        uid: stat.st_uid,
+        gid: stat.st_gid,
+        mtime_seconds: stat.st_mtime,
+        mtime_nanoseconds: u32::try_from(stat.st_mtime_nsec).unwrap_or(0),
+        size: if kind == EntryKind::File { size(stat) } else { 0 },
+        major: major(device),
+        minor: minor(device),
+        ..Entry::default()
+    }
 }

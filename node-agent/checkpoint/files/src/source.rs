@@ -23,11 +23,13 @@ use std::io;
 use std::io::Write;
 use std::path::Path;
 
+use dray_linux::inodes::FIRST_CONTAINER_INODE;
 use nix::time::{ClockId, clock_gettime};
 
 use crate::frame::FrameWriter;
 use crate::mapped::MappedFiles;
 use crate::record::{End, FORMAT, Start, TreeRecord};
+use crate::reserve::Reservations;
 use crate::root::{ParentCache, TreeRoot};
 use crate::round::RoundSender;
 use crate::scan::{FileStamp, Recheck, RoundPlan, TreeScan};
@@ -53,6 +55,8 @@ pub struct TreeSender {
     root: TreeRoot,
     tree: TreeModel,
     stamps: HashMap<NodeId, FileStamp>,
+    /// `None` if the files needn't keep their inode numbers.
+    reservations: Option<Reservations>,
     /// Number of scans of the directory tree so far.
     scans: u32,
     /// Number of completed file transfer rounds.
@@ -69,12 +73,10 @@ impl TreeSender {
         TreeRoot::open(path).map_err(failed).map(Self::of)
     }
 
-    /// Opens the tmpfs mounted at `path` in a container for a new transfer. `container` is the container's
-    /// root as seen from the host (`/proc/PID/root`), and is untrusted.
-    pub fn open_tmpfs(container: &Path, path: &Path) -> Result<Self, TreeSendError> {
-        let failed = |cause| TreeSendError::Read { what: "open", path: path.to_owned(), cause };
-        let root = TreeRoot::open_tmpfs(container, path).map_err(failed)?;
-        root.map(Self::of).ok_or_else(|| TreeSendError::NotMounted { path: path.to_owned() })
+    /// Makes the files keep their inode numbers. The receiver must do so too.
+    #[must_use]
+    pub fn keeping_inodes(self) -> Self {
+        Self { reservations: Some(Reservations::default()), ..self }
     }
 
     fn of(root: TreeRoot) -> Self {
@@ -82,6 +84,7 @@ impl TreeSender {
             root,
             tree: TreeModel::default(),
             stamps: HashMap::new(),
+            reservations: None,
             scans: 0,
             rounds: 0,
             state: TreeState::Live,
@@ -134,6 +137,14 @@ impl TreeSender {
         let mut out = FrameWriter::new(out);
         let start = Start { format: FORMAT, round: self.rounds };
         out.record(&TreeRecord::Start(start))?;
+        if self.root.tmpfs
+            && let Some(reservations) = &mut self.reservations
+        {
+            for entry in reservations.advance(&self.root, plan.highest_inode, state == TreeState::Live)? {
+                out.record(&TreeRecord::Reserve(entry))?;
+            }
+        }
+
         let mut round = RoundSender {
             root: &self.root,
             tree: &mut self.tree,
@@ -142,6 +153,7 @@ impl TreeSender {
             live: state == TreeState::Live,
             settled_before,
             mapped: &mapped,
+            reservations: self.reservations.as_ref(),
             link_targets: plan.link_targets,
             out,
             parent: ParentCache::default(),
@@ -167,7 +179,7 @@ impl TreeSender {
     /// Computes content checksums of the whole directory tree, which must not be modified meanwhile. `prefix`
     /// is prepended to each path.
     pub fn checksums(&self, prefix: &str) -> io::Result<checkpoint_process::checksums::Checksums> {
-        super::checksums::of_tree(&self.root, prefix)
+        super::checksums::of_tree(&self.root, prefix, self.reservations.is_some())
     }
 
     /// Returns the bytes read and time spent to detect file changes, summed over all transfer rounds.
@@ -180,7 +192,18 @@ impl TreeSender {
     pub fn pending(&mut self) -> Result<PendingFileChanges, TreeSendError> {
         let plan = self.scan(TreeState::Live, &MappedFiles::default())?;
         let entries = (plan.send.len() + plan.remove.len()) as u64;
-        Ok(PendingFileChanges { entries, read_bytes: plan.read_bytes, send_bytes: plan.send_bytes })
+        let new_inodes = match &self.reservations {
+            Some(reservations) if self.root.tmpfs => {
+                plan.highest_inode.saturating_sub(reservations.highest.max(FIRST_CONTAINER_INODE))
+            }
+            _ => 0,
+        };
+        Ok(PendingFileChanges {
+            entries,
+            new_inodes,
+            read_bytes: plan.read_bytes,
+            send_bytes: plan.send_bytes,
+        })
     }
 
     fn scan(&mut self, state: TreeState, mapped: &MappedFiles) -> Result<RoundPlan, TreeSendError> {

@@ -16,6 +16,7 @@ use crate::FileRoundStats;
 use crate::allowed::TreePolicy;
 use crate::apply::RoundApplier;
 use crate::frame::FrameReader;
+use crate::inodes::Numbering;
 use crate::record::{FORMAT, Start, TreeRecord, path_of};
 use crate::root::{TreeRoot, names};
 use crate::tree::TreeModel;
@@ -25,8 +26,10 @@ use crate::tree::TreeModel;
 pub struct TreeReceiver {
     root: TreeRoot,
     tree: TreeModel,
+    numbering: Numbering,
     rounds: u32,
     poisoned: bool,
+    keeps_inodes: bool,
     max_bytes: u64,
     policy: Option<TreePolicy>,
 }
@@ -43,11 +46,28 @@ impl TreeReceiver {
         Ok(Self {
             root,
             tree: TreeModel::default(),
+            numbering: Numbering::Any,
             rounds: 0,
             poisoned: false,
+            keeps_inodes: false,
             max_bytes: u64::MAX,
             policy: None,
         })
+    }
+
+    /// Makes the files keep their inode numbers. The directory must be on an ext4 or a tmpfs of its
+    /// own, in which nothing else creates files until [`TreeReceiver::finish`].
+    ///
+    /// # Errors
+    /// Fails on another file system.
+    pub fn keeping_inodes(self) -> Result<Self, TreeApplyError> {
+        Ok(Self { numbering: Numbering::chosen(&self.root)?, keeps_inodes: true, ..self })
+    }
+
+    /// Ends the transfer, and removes what was kept for further rounds.
+    pub fn finish(&mut self) -> Result<(), TreeApplyError> {
+        self.poisoned = true;
+        std::mem::replace(&mut self.numbering, Numbering::Any).finish(&self.root)
     }
 
     /// Limits the total disk usage of the received files to `max_bytes`.
@@ -65,7 +85,7 @@ impl TreeReceiver {
 
     /// Computes content checksums of the whole received directory tree. `prefix` is prepended to each path.
     pub fn checksums(&self, prefix: &str) -> io::Result<checkpoint_process::checksums::Checksums> {
-        super::checksums::of_tree(&self.root, prefix)
+        super::checksums::of_tree(&self.root, prefix, self.keeps_inodes)
     }
 
     /// Reads one file transfer round (the changes since the last one) from `source` and applies it to the
@@ -80,14 +100,15 @@ impl TreeReceiver {
         }
         let mut frames = FrameReader::new(source);
         self.start(&mut frames)?;
-        let mut applier = RoundApplier::new(&self.root, &mut self.tree, self.max_bytes);
+        let mut applier = RoundApplier::new(&self.root, &mut self.tree, &mut self.numbering, self.max_bytes);
         let mut end = None;
         while let Some(payload) = frames.next()? {
             if end.is_some() {
                 return invalid_stream("data after the end record");
             }
             let record = TreeRecord::decode(payload)?;
-            if let (TreeRecord::Entry(entry), Some(allowed)) = (&record, &self.policy)
+            if let (TreeRecord::Entry(entry) | TreeRecord::Reserve(entry), Some(allowed)) =
+                (&record, &self.policy)
                 && let Some(reason) = allowed.violation(entry)
             {
                 return Err(TreeApplyError::Forbidden { path: path_of(&entry.path), reason });

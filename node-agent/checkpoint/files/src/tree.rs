@@ -5,7 +5,7 @@
 //! record by record, and compare digests at the end of each round. The digest is a sum over paths and nodes,
 //! so a round's cost depends on the size of the changes and not of the tree.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use prost::Message;
 use ring::digest::{Context, SHA256};
@@ -54,7 +54,10 @@ pub(super) struct NodeId(u64);
 #[derive(Debug, Clone)]
 pub(super) struct Node {
     pub(super) kind: EntryKind,
-    /// Digest of the file properties that can't change in place: a symlink's target and a device number.
+    /// See [`Entry::inode`].
+    pub(super) inode: u64,
+    /// Digest of the file properties that can't change in place: its inode number, a symlink's target
+    /// and a device number.
     immutable_digest: u128,
     link_count: u32,
     /// Digest of the inode's metadata, excluding its paths.
@@ -77,6 +80,8 @@ pub(super) struct TreeModel {
     names: BTreeMap<Vec<u8>, Link>,
     load: PathUsage,
     nodes: HashMap<NodeId, Node>,
+    /// The inode numbers that the nodes keep.
+    inodes: HashSet<u64>,
     next_id: u64,
     sum: u128,
     /// Total disk usage of all files.
@@ -98,6 +103,11 @@ impl TreeModel {
 
     pub(super) fn has_capacity(&self, path: &[u8]) -> bool {
         self.load.has_capacity(path)
+    }
+
+    /// Whether a file keeps this inode number, which must not be zero.
+    pub(super) fn has_inode(&self, inode: u64) -> bool {
+        self.inodes.contains(&inode)
     }
 
     pub(super) fn node(&self, path: &[u8]) -> Option<(NodeId, &Node)> {
@@ -139,6 +149,7 @@ impl TreeModel {
         let (kind, immutable_digest) = (entry.kind(), entry_immutable_digest(entry));
         let node = Node {
             kind,
+            inode: entry.inode,
             immutable_digest,
             link_count: 0,
             metadata_digest: 0,
@@ -146,6 +157,7 @@ impl TreeModel {
             stored_bytes: 0,
         };
         self.sum = self.sum.wrapping_add(node_digest(id, &node));
+        self.inodes.insert(entry.inode);
         self.nodes.insert(id, node);
         self.add_link(&entry.path, id);
         id
@@ -175,6 +187,7 @@ impl TreeModel {
         }
         self.sum = self.sum.wrapping_sub(node_digest(id, node));
         self.stored_bytes -= node.stored_bytes;
+        self.inodes.remove(&node.inode);
         self.nodes.remove(&id);
         Some((kind, Some(id)))
     }
@@ -222,9 +235,9 @@ fn entry_metadata_digest(entry: &Entry) -> u128 {
 fn entry_immutable_digest(entry: &Entry) -> u128 {
     let numbers = [entry.major.to_le_bytes(), entry.minor.to_le_bytes()].concat();
     if entry.target.is_empty() && entry.major == 0 && entry.minor == 0 {
-        return 0;
+        return entry.inode.into();
     }
-    digest([&numbers, &entry.target])
+    digest([&numbers, &entry.inode.to_le_bytes(), &entry.target])
 }
 
 fn node_digest(id: NodeId, node: &Node) -> u128 {

@@ -29,8 +29,9 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use checkpoint_memory::dirty::processes;
-use checkpoint_process::freezer::{Freezer, FreezerError};
-use checkpoint_process::inject::{InjectError, InjectionSession, inject_syscalls};
+use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
+use checkpoint_process::inject::{InjectError, InjectionSession, inject_syscalls, with_container_stopped};
+use checkpoint_process::traced::{TracedError, wait_untraced};
 use dray_linux::error::{OsContext, OsError};
 use dray_linux::process::{descriptors, is_gone};
 pub use entry::LockEntry;
@@ -58,6 +59,10 @@ pub enum LockError {
     List(#[from] FreezerError),
     #[error(transparent)]
     Os(#[from] OsError),
+    #[error("failed to stop the container's threads")]
+    Stop(#[from] InjectError),
+    #[error(transparent)]
+    Traced(#[from] TracedError),
     #[error("the container exceeds the limit of {LOCKS_MAX} file locks (counted once per descriptor)")]
     TooMany,
     #[error("process {process} held a file lock, but was not restored")]
@@ -100,16 +105,42 @@ pub fn held_locks(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
 /// # Errors
 /// Fails if a lock cannot be reacquired. The container must then not be resumed.
 pub fn reacquire_lost(held: &[HeldLock], freezer: &Freezer) -> Result<(), LockError> {
+    for (pid, locks) in lost_locks(held, freezer)? {
+        inject_syscalls(pid, |session| reacquire(session, &locks))?;
+    }
+    Ok(())
+}
+
+/// Like [`reacquire_lost`], for a container that CRIU has left frozen. It stays frozen.
+///
+/// # Errors
+/// Fails if another process still holds a lock. The call can be repeated.
+pub fn reacquire_frozen(held: &[HeldLock], freezer: &Freezer) -> Result<(), LockError> {
+    let lost = lost_locks(held, freezer)?;
+    if lost.is_empty() {
+        return Ok(());
+    }
+
+    with_container_stopped(freezer, || {
+        lost.iter().try_for_each(|(pid, locks)| {
+            InjectionSession::while_stopped(*pid, |session| reacquire(session, locks))
+        })
+    })?;
+    Ok(wait_untraced(freezer, FREEZE_TIMEOUT)?)
+}
+
+/// Returns the locks in `held` that their processes lack, by host PID.
+fn lost_locks(held: &[HeldLock], freezer: &Freezer) -> Result<BTreeMap<i32, Vec<HeldLock>>, LockError> {
     let processes = processes(freezer)?;
-    let mut lost: BTreeMap<u32, Vec<HeldLock>> = BTreeMap::new();
+    let mut lost: BTreeMap<i32, Vec<HeldLock>> = BTreeMap::new();
     for one in held {
         let process = one.process;
         let pid = *processes.get(&process).ok_or(LockError::Missing { process })?;
         if !locks(pid, one.fd)?.contains(&one.lock) {
-            lost.entry(process).or_default().push(*one);
+            lost.entry(pid).or_default().push(*one);
         }
     }
-    lost.iter().try_for_each(|(process, locks)| reacquire(processes[process], locks))
+    Ok(lost)
 }
 
 /// Lists the locks that a process holds through a descriptor (proc_pid_fdinfo(5)).
@@ -123,15 +154,12 @@ fn locks(pid: i32, fd: i32) -> Result<Vec<FileLock>, LockError> {
 }
 
 /// Makes one process acquire `locks` through syscall injection.
-fn reacquire(pid: i32, locks: &[HeldLock]) -> Result<(), LockError> {
-    let failed = |one: &HeldLock, cause| {
-        let path = fs::read_link(format!("/proc/{pid}/fd/{}", one.fd)).unwrap_or_default();
-        LockError::Reacquire { process: one.process, fd: one.fd, path, lock: one.lock, cause }
-    };
-    let take_all = |session: &mut InjectionSession| {
-        let mut take_one =
-            |one: &HeldLock| acquire(session, one.fd, one.lock).map_err(|cause| failed(one, cause));
-        Ok(locks.iter().try_for_each(&mut take_one))
-    };
-    inject_syscalls(pid, take_all).map_err(|cause| failed(&locks[0], cause))?
+fn reacquire(session: &mut InjectionSession, locks: &[HeldLock]) -> Result<(), LockError> {
+    for &HeldLock { process, fd, lock } in locks {
+        if let Err(cause) = acquire(session, fd, lock) {
+            let path = fs::read_link(format!("/proc/{}/fd/{fd}", session.pid())).unwrap_or_default();
+            return Err(LockError::Reacquire { process, fd, path, lock, cause });
+        }
+    }
+    Ok(())
 }

@@ -41,9 +41,14 @@ pub fn paths(root: &Path, freezer: &Freezer) -> Vec<String> {
 /// watches in `fdinfo` (`show_mark_fhandle` cannot take the superblock lock), and CRIU fails to parse them.
 #[must_use]
 pub fn watched_devices(pids: &[i32]) -> BTreeSet<u64> {
-    let devices =
-        pids.iter().flat_map(|pid| watched_by(*pid)).filter_map(|(device, _)| u32::try_from(device).ok());
-    devices.map(|device| makedev(device >> 20, device & 0xf_ffff)).collect()
+    pids.iter().flat_map(|pid| watched_by(*pid)).map(|(device, _)| stat_device(device)).collect()
+}
+
+/// Converts a device number from the encoding in `fdinfo` to that of stat(2).
+#[must_use]
+pub fn stat_device(device: u64) -> u64 {
+    let device = u32::try_from(device).unwrap_or(0);
+    makedev(device >> 20, device & 0xf_ffff)
 }
 
 /// Returns the files that one process watches with inotify.

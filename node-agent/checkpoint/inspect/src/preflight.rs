@@ -23,6 +23,7 @@ mod hidden;
 mod memory_limit;
 mod multi_container;
 mod report;
+mod sensitive;
 mod shared_locks;
 mod target;
 pub mod zombies;
@@ -47,6 +48,7 @@ pub use report::{
     Blocker, Name, PreflightReport, ProcessCondition, TRANSIENT_BLOCKER_TIMEOUT, TargetResource,
     UnsupportedObject, summarize,
 };
+pub use sensitive::find_sensitive_file;
 pub use shared_locks::{confirm_shared_locks, find_shared_locks};
 pub use target::{TargetCapacity, TargetRequirements, free_bytes};
 

@@ -71,17 +71,18 @@ impl ProcDir {
     /// Like [`ProcDir::link`], but describes a memory-mapped file with several hard links by its size instead
     /// of its path. The path may change in a restore, because CRIU maps all hard links of a file, such as the
     /// busybox applets, under one name.
-    pub(crate) fn mapped(&self, name: &str) -> io::Result<String> {
+    pub(crate) fn mapped(&self, name: &str) -> io::Result<(String, Stat)> {
         let path = self.link(name)?;
         let stat = self.stat(name)?;
 
-        if path == Self::DELETED && stat.st_nlink > 0 {
-            Ok(Self::DELETED_LINK.to_owned())
+        let description = if path == Self::DELETED && stat.st_nlink > 0 {
+            Self::DELETED_LINK.to_owned()
         } else if stat.st_nlink > 1 {
-            Ok(format!("a file of {} bytes with several names", stat.st_size))
+            format!("a file of {} bytes with several names", stat.st_size)
         } else {
-            Ok(path)
-        }
+            path
+        };
+        Ok((description, stat))
     }
 
     pub(crate) fn stat(&self, name: &str) -> io::Result<Stat> {

@@ -30,6 +30,8 @@ pub struct DumpSpec {
     /// Whether to store checksums of all the container's memory with the CRIU images, for the restore to
     /// verify.
     pub checksums: bool,
+    /// The `st_dev` of the file systems whose files must keep their inode numbers.
+    pub stable_devices: Vec<u64>,
 }
 
 /// The verbosity of CRIU's log.
@@ -76,6 +78,9 @@ pub struct RestoreSpec {
     pub verify: VerifyMode,
     /// The namespaces shared with the task's main container. See `set_main_init`.
     pub shares: Option<SharedNamespaces>,
+    /// Whether the frozen original still has the very same files open. Its FIFOs then keep their data, and
+    /// its locks must be acquired after the restore.
+    pub shares_files: bool,
 }
 
 /// An external mount of a restored container.

@@ -49,6 +49,7 @@ use contents::ContentChecksums;
 pub use contents::has_contents;
 use inspect::Inspection;
 use snapshot::{Difference, Snapshot};
+pub use socket_files::bound_sockets;
 pub use table::Row;
 
 /// Maximum number of differences between the original and the restored container that an error message
@@ -94,10 +95,12 @@ impl EarlyInspection {
     /// Starts recording the frozen container's memory mappings. This is safe before CRIU has stopped the
     /// threads: a frozen thread may still complete the system call it is blocked in, but no such call changes
     /// mappings.
-    pub fn start(init: i32, freezer: Freezer) -> Self {
+    pub fn start(spec: &DumpSpec) -> Self {
+        let DumpSpec { init, freezer, stable_devices, .. } = spec.clone();
         Self(BackgroundJob::spawn(move || {
             raise_priority(THIS_THREAD);
-            let container = Container::find(init, &freezer, Side::Source)?;
+            let mut container = Container::find(init, &freezer, Side::Source)?;
+            container.stable_devices = stable_devices;
             Inspection::mappings(&container).map(|inspection| (container, inspection))
         }))
     }
@@ -107,7 +110,7 @@ impl EarlyInspection {
     pub fn finish(self, spec: &DumpSpec) -> Result<PendingSnapshot, VerifyError> {
         // An exiting process isn't frozen and may be gone by now.
         let early = self.0.join().ok().filter(|(container, _)| container.is_current(&spec.freezer));
-        let again = || Self::start(spec.init, spec.freezer.clone()).0.join();
+        let again = || Self::start(spec).0.join();
         let (container, mut inspection) = early.map_or_else(again, Ok).map_err(VerifyError::Inspect)?;
         if spec.checksums {
             // Compute checksums before CRIU continues and injects its parasite code into the processes.
@@ -222,10 +225,12 @@ impl RestoreVerifier {
                 && inspect::sockets::was_connection(expected, difference.subject)
         };
         let is_unwanted = |difference: &Difference<'_>| {
-            !difference.is_rounding()
-                && !difference.is_other_link()
-                && !is_closed(difference)
-                && !added_restrictions.iter().any(|one| difference.is_due_to(one))
+            let is_excused = difference.is_rounding()
+                || difference.is_other_link()
+                || is_closed(difference)
+                || spec.shares_files && difference.is_file_lock()
+                || added_restrictions.iter().any(|one| difference.is_due_to(one));
+            !is_excused
         };
         let completed = early.map(|early| {
             let mut inspection = early.join()?;

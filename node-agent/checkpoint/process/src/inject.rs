@@ -45,7 +45,7 @@ mod tracee;
 mod wait;
 
 pub use child::inject_from_child;
-pub use halt::with_threads_stopped;
+pub use halt::{with_container_stopped, with_threads_stopped};
 pub use tracee::InjectionSession;
 
 /// Timeout for a running process to stop for ptrace, which usually takes 0.1 ms. A process waiting for disk

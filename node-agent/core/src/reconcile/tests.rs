@@ -21,7 +21,7 @@ fn template() -> Template {
 
 fn task(epoch: u64, desired: DesiredState) -> TaskAssignment {
     TaskAssignment {
-devices: Default::default(),
+        devices: Default::default(),
         task: "redis-0".parse().unwrap(),
         epoch: Epoch(epoch),
         revision: 1,
@@ -54,6 +54,7 @@ fn migration(side: Side, phase: MigrationPhase) -> MigrationAssignment {
             engine: TrackingEngine::None,
             downtime_budget_ms: 100,
             max_downtime_ms: None,
+            allow_file_renumbering: false,
             timeout_ms: 60_000,
             on_timeout: OnTimeout::Cancel,
             bandwidth_bytes_per_s: None,

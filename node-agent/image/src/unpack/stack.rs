@@ -12,11 +12,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Timespec, lgetxattr};
-use tempfile::TempDir;
 
 use super::entry::EntryMetadata;
 use super::tree::{HAS_IMPLIED, IMPLIED, LayerTree};
-use super::{UnpackError, UnpackLimits, publish};
+use super::{LayerError, UnpackError, UnpackLimits};
+use crate::digest::Digest;
 use crate::durable;
 use crate::files::{ImageFiles, is_marked, walk};
 use crate::image::Image;
@@ -37,15 +37,15 @@ impl ImageStore {
     pub fn stack(&self, image: &Image, limits: &UnpackLimits) -> Result<Vec<PathBuf>, UnpackError> {
         let mut layers = dedup_layers(&self.unpack(image, limits)?);
         if layers.iter().skip(1).any(|layer| is_marked(layer, HAS_IMPLIED)) {
-            let top = self.layer_path(&image.manifest);
             let failed = |cause| UnpackError::Implied { image: image.manifest.clone(), cause };
-            self.ensure_implied(&layers, &top).map_err(failed)?;
-            layers.push(top);
+            self.ensure_implied(&layers, &image.manifest, limits).map_err(failed)?;
+            layers.push(self.mount_layer(&image.manifest).map_err(failed)?);
         }
         Ok(layers)
     }
 
-    fn ensure_implied(&self, layers: &[PathBuf], top: &Path) -> io::Result<()> {
+    fn ensure_implied(&self, layers: &[PathBuf], name: &Digest, limits: &UnpackLimits) -> io::Result<()> {
+        let top = self.layer_path(name);
         if top.is_dir() {
             return Ok(());
         }
@@ -55,10 +55,32 @@ impl ImageStore {
         if top.is_dir() {
             return Ok(());
         }
-        let dir = TempDir::with_prefix_in("implied-", self.tmp_dir())?;
-        write_implied(layers, LayerTree::new(dir.path())?)?;
-        publish(dir.path(), top)
+        let new = self.new_layer(name, limits)?;
+        write_implied(layers, LayerTree::new(&new.root())?)?;
+        new.publish()
     }
+}
+
+/// Unpacks and stacks uncompressed layers as [`ImageStore::stack`] does, but in plain directories
+/// under `dir`. A fuzzer can't afford a file system for each input.
+///
+/// # Errors
+/// Fails if an archive is invalid or exceeds the limits.
+pub fn stack_in_directories(
+    archives: &[Vec<u8>],
+    dir: &Path,
+    limits: &UnpackLimits,
+) -> Result<Vec<PathBuf>, LayerError> {
+    let layers: Vec<PathBuf> = (0..=archives.len()).map(|number| dir.join(number.to_string())).collect();
+    layers.iter().try_for_each(std::fs::create_dir).map_err(LayerError::Prepare)?;
+
+    for (archive, root) in archives.iter().zip(&layers) {
+        super::layer::unpack(archive.as_slice(), root, limits)?;
+    }
+
+    let top = LayerTree::new(&layers[archives.len()]).map_err(LayerError::Prepare)?;
+    write_implied(&layers[..archives.len()], top).map_err(LayerError::Publish)?;
+    Ok(layers)
 }
 
 /// Removes duplicate layers, keeping the topmost copy, which has the same effect as all of them. overlayfs

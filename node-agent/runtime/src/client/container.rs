@@ -172,6 +172,15 @@ impl Container {
         self.request(&ShimRequest::HookReply { hook, proceed })
     }
 
+    /// Makes a container that was restored on its original's mounts acquire its file locks. It can't be
+    /// resumed before that.
+    ///
+    /// # Errors
+    /// The shim rejects the request while the original holds one of them. It can be repeated.
+    pub fn take_locks(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::TakeLocks)
+    }
+
     /// Shuts down the container's shim, keeping the container's persisted state and logs.
     ///
     /// # Errors
@@ -214,7 +223,11 @@ impl Container {
         self.request_with(request, &[])
     }
 
-    fn request_with(&self, request: &ShimRequest, fds: &[BorrowedFd<'_>]) -> Result<ShimState, RequestError> {
+    pub(super) fn request_with(
+        &self,
+        request: &ShimRequest,
+        fds: &[BorrowedFd<'_>],
+    ) -> Result<ShimState, RequestError> {
         Ok(self.exchange(request, fds)?.1)
     }
 

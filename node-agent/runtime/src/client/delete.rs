@@ -35,14 +35,19 @@ impl Runtime {
     pub fn delete(&self, instance: &InstanceId) -> Result<(), DeleteError> {
         let (dir, run_dir) = (self.instance_dir(instance), self.instance_run_dir(instance));
         let failed = |cause| OsError::new(format!("stop the shim of {instance}"), cause);
-        let shim = self.stop_shim(instance).map_err(failed)?;
-        // Remove the cgroup first: only the spec file records its path.
+        if let Some(shim) = self.stop_shim(instance).map_err(failed)? {
+            reap(&shim).map_err(failed)?;
+        }
+
+        // These go first, because only the spec file records their paths.
         if let Some(bundle) = read_bundle(&dir) {
             bundle.cgroup.remove()?;
+            self.remove_filesystems(&bundle)?;
         }
+
         remove_tree(&run_dir).path_context("remove", &run_dir)?;
         remove_tree(&dir).path_context("remove", &dir)?;
-        Ok(shim.map_or(Ok(()), |shim| reap(&shim)).map_err(failed)?)
+        Ok(())
     }
 
     /// Asks a container's shim to kill the container and exit. An unresponsive shim is killed, which also

@@ -60,6 +60,8 @@ impl Shim {
             ShimRequest::Status | ShimRequest::Subscribe => Ok(()),
             ShimRequest::Create => self.create(),
             ShimRequest::Prepare(params) => self.prepare(&params),
+            ShimRequest::Stage { permit } => self.stage_filesystems(&fds, permit),
+            ShimRequest::TakeLocks => self.take_locks(),
             ShimRequest::Start => self.start(),
             ShimRequest::Signal { signal } => self.signal(signal),
             ShimRequest::KillAll => self.kill_all(),

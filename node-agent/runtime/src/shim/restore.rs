@@ -1,12 +1,12 @@
 //! Restores a container from a checkpoint. CRIU runs as the shim's child, and the restored init is the shim's
 //! child once CRIU exits.
 //!
-//! The cgroup, the mounts and a waiting CRIU are prepared in advance to minimize freeze time. The overlay and
+//! The cgroup, the mounts and a waiting CRIU are prepared in advance to minimize freeze time. The
 //! volumes are mounted last, because their data is still arriving until then.
 //!
 //! No container code runs until the agent has approved the [`RestoreHook::PostRestore`] hook.
 
-use container_checkpoint::{Criu, MountSource, RestoreSpec, chain};
+use container_checkpoint::{Criu, Freezer, MountSource, RestoreSpec, chain};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -14,6 +14,8 @@ use std::time::Instant;
 use std::{fs, io};
 
 use container_checkpoint::criu::{CriuEvent, CriuNotification, HookRefusal, HookResult};
+use container_checkpoint::locks::{HeldLock, reacquire_frozen};
+use container_checkpoint::manifest::DumpManifest;
 use container_checkpoint::pages::{MemfdOrigin, ReceivedMemfd};
 use container_checkpoint::restore::{PreparedRestore, prepare, set_parent_death_signal};
 use container_checkpoint::verify::has_contents;
@@ -25,7 +27,9 @@ use rustix::mount::{
 use super::create::prepare_cgroup;
 use super::output::{ContainerEnds, ContainerIo};
 use super::{Shim, log_error, log_failure};
-use crate::namespaces::{ensure_mount_namespace, idmap_namespace};
+use crate::bundle::ContainerRole;
+use crate::handover::lock_permit;
+use crate::namespaces::{idmap_namespace, unshare_mounts};
 use crate::pidfd::ProcessHandle;
 use crate::protocol::{Refusal, RestoreParams, ShimEvent, refused};
 use crate::rootfs::{self, MountAction, MountSteps};
@@ -45,6 +49,15 @@ pub(super) struct PendingRestore {
     images: PathBuf,
 }
 
+/// The target's side of a [`crate::Handover`].
+#[derive(Debug)]
+pub(super) struct SharedFiles {
+    permit: PathBuf,
+    /// The locked permit, while CRIU may change files.
+    locked: Option<fs::File>,
+    locks: Vec<HeldLock>,
+}
+
 /// The operation that fails if a mount can't be attached at the path from which CRIU bind-mounts it.
 const STAGE: &str = "stage a mount for CRIU at";
 
@@ -54,7 +67,7 @@ impl Shim {
         self.require_phase("prepare a restore", ContainerPhase::Empty)?;
         self.state.created_at_ms = Some(unix_ms());
         check_searchable(&self.run_dir)?;
-        ensure_mount_namespace().map_err(refused)?;
+        unshare_mounts().map_err(refused)?;
         prepare_cgroup(&self.bundle).map_err(refused)?;
         let userns = self.bundle.idmap.map(idmap_namespace).transpose().map_err(refused)?;
         let (steps, empty) =
@@ -64,13 +77,66 @@ impl Shim {
         let ends = self.open_output().map_err(refused)?;
         let root = create_shared_root(&self.run_dir)?;
         let volumes = rootfs::volumes(&self.bundle).map_err(refused)?;
-        externals.extend(stage_volumes(&root, volumes)?);
+        externals.extend(stage_later(&root, MountBacking::Bind, volumes)?);
+        let tmpfs = self.bundle.filesystems().into_iter().skip(1).map(|own| own.destination).collect();
+        externals.extend(stage_later(&root, MountBacking::Tmpfs, tmpfs)?);
         let criu = start_criu(params, &root, &externals, &self.bundle, &ends)?;
         self.prepared = Some(PendingRestore { criu, root, userns, images: params.images_dir.clone() });
         self.state.externals = externals;
         self.state.phase = ContainerPhase::Prepared;
         self.persist_state();
         Ok(())
+    }
+
+    /// Attaches the container's root and tmpfs mounts where CRIU expects them.
+    pub(super) fn stage_filesystems(
+        &mut self,
+        mounts: &[OwnedFd],
+        permit: Option<PathBuf>,
+    ) -> Result<(), Refusal> {
+        let Some((restore, (root, tmpfs))) = self.prepared.as_mut().zip(mounts.split_first()) else {
+            return Err(Refusal::phase("stage mounts", "no restore is prepared"));
+        };
+
+        if let Some(permit) = permit {
+            restore.criu.set_shares_files();
+            self.shared = Some(SharedFiles { permit, locked: None, locks: Vec::new() });
+        }
+
+        attach(root, &restore.root)?;
+        Ok(attach_later(&restore.root, MountBacking::Tmpfs, tmpfs)?)
+    }
+
+    pub(super) fn take_locks(&mut self) -> Result<(), Refusal> {
+        let (Some(shared), Some(RestoreHook::PostRestore)) = (&self.shared, self.state.held) else {
+            return Err(Refusal::phase("take file locks", "the container is not waiting for any"));
+        };
+
+        let freezer =
+            Freezer::at(self.bundle.cgroup.freezer_dir().unwrap_or(Path::new(""))).map_err(refused)?;
+        reacquire_frozen(&shared.locks, &freezer).map_err(refused)?;
+        self.state.locks_after = None;
+        Ok(())
+    }
+
+    /// Keeps the source from rolling back a handover until [`Self::unlock_shared_files`].
+    fn lock_shared_files(&mut self, images: &Path) -> HookResult {
+        let Some(shared) = &mut self.shared else { return Ok(()) };
+        let locked = lock_permit(&shared.permit)
+            .map_err(|_| HookRefusal::because("the source has taken its files back"))?;
+
+        shared.locked = Some(locked);
+        shared.locks = DumpManifest::read(images).map_err(|error| HookRefusal::because(chain(&error)))?.locks;
+        if !shared.locks.is_empty() {
+            self.state.locks_after = Some(shared.permit.clone());
+        }
+        Ok(())
+    }
+
+    fn unlock_shared_files(&mut self) {
+        if let Some(shared) = &mut self.shared {
+            shared.locked = None;
+        }
     }
 
     /// Enters [`ContainerPhase::Restoring`]. The shim's event loop runs the CRIU restore after replying to
@@ -107,6 +173,9 @@ impl Shim {
         if proceed && self.state.fenced {
             return Err(Refusal::phase("continue the restore", "the lease has expired"));
         }
+        if proceed && self.state.locks_after.is_some() {
+            return Err(Refusal::phase("continue the restore", "the container lacks its file locks"));
+        }
         // A pager failure overrides the agent's approval.
         self.restore_verdict = Some(proceed && !self.paging.has_failed());
         Ok(())
@@ -116,15 +185,18 @@ impl Shim {
     pub(super) fn run_restore(&mut self, restore: PendingRestore) {
         let PendingRestore { criu, root, userns, images } = restore;
         self.restoring = pidfd(criu.pid().cast_signed()).ok();
-        let mounted = rootfs::prepare_late(&self.bundle, userns.as_ref().map(AsFd::as_fd))
+        let mounted = rootfs::prepare_volumes(&self.bundle, userns.as_ref().map(AsFd::as_fd))
             .map_err(|error| chain(&error))
-            .and_then(|late| attach_late(&late, &root).map_err(|error| chain(&error)));
+            .and_then(|volumes| {
+                attach_later(&root, MountBacking::Bind, &volumes.mounts).map_err(|error| chain(&error))
+            });
         let mut complete_at = Instant::now();
         let restored = mounted.and_then(|()| {
             criu.run(&mut |notification| self.on_hook(notification, &images, &mut complete_at))
                 .map_err(|error| chain(&error))
         });
         self.restoring = None;
+        self.unlock_shared_files();
         match restored {
             Ok(restored) => {
                 self.on_restored(restored.init);
@@ -147,10 +219,17 @@ impl Shim {
             // The agent sets up networking only for the main container.
             CriuEvent::SetupNamespaces if self.bundle.role.shares().is_some() => {
                 self.state.init = notification.pid.and_then(ProcessId::of);
-                return Ok(());
+                return self.lock_shared_files(images);
             }
             CriuEvent::SetupNamespaces => RestoreHook::SetupNamespaces,
-            CriuEvent::PostRestore => return self.start_pager(has_contents(images)),
+            CriuEvent::PostRestore => {
+                self.unlock_shared_files();
+                // An original that must release its locks can't stay for a post-copy. Any container of the
+                // task may have some.
+                let is_alone = self.bundle.role == ContainerRole::Standalone;
+                let may_lack_locks = self.state.locks_after.is_some() || self.shared.is_some() && !is_alone;
+                return self.start_pager(has_contents(images) || may_lack_locks);
+            }
             CriuEvent::PreResume => {
                 *complete_at = Instant::now();
                 return Ok(());
@@ -170,7 +249,8 @@ impl Shim {
         if let Some(init) = notification.pid.and_then(ProcessId::of) {
             self.state.init = Some(init);
         }
-        self.await_hook_reply(hook)
+        self.await_hook_reply(hook)?;
+        if hook == RestoreHook::SetupNamespaces { self.lock_shared_files(images) } else { Ok(()) }
     }
 
     /// Waits for the agent's reply to `hook`, while continuing to serve requests.
@@ -266,6 +346,7 @@ fn start_criu(
         log_level: params.log_level,
         connections: params.connections,
         verify: params.verify,
+        shares_files: false,
     };
     let stdio = [ends.stdin.as_ref(), Some(&ends.stdout), Some(&ends.stderr)];
     prepare(&criu, spec, stdio.map(|pipe| pipe.map(AsFd::as_fd))).map_err(refused)
@@ -343,28 +424,32 @@ fn attach(mount: &OwnedFd, target: &Path) -> Result<(), OsError> {
     attach().path_context(STAGE, target)
 }
 
-/// Creates the staging directories from which CRIU will bind-mount the container's volumes. Nothing is
-/// mounted on them yet.
-fn stage_volumes(root: &Path, destinations: Vec<PathBuf>) -> Result<Vec<ExternalMount>, OsError> {
-    let stage = |(number, path)| {
-        let staged = volume_staging_path(root, number);
+/// Creates the staging directories for mounts that don't exist yet when CRIU starts.
+fn stage_later(
+    root: &Path,
+    backing: MountBacking,
+    destinations: Vec<PathBuf>,
+) -> Result<Vec<ExternalMount>, OsError> {
+    let mut externals = Vec::new();
+    for (number, path) in destinations.into_iter().enumerate() {
+        let staged = staging_path(root, backing, number);
         fs::create_dir_all(&staged).path_context(STAGE, &staged)?;
-        Ok(ExternalMount { path, backing: MountBacking::Bind, staged: Some(staged) })
-    };
-    destinations.into_iter().enumerate().map(stage).collect()
+        externals.push(ExternalMount { path, backing, staged: Some(staged) });
+    }
+    Ok(externals)
 }
 
-/// Returns the staging path from which CRIU bind-mounts a volume: a sibling of the container's `root`, under
-/// the same shared mount.
-fn volume_staging_path(root: &Path, number: usize) -> PathBuf {
-    root.with_file_name(format!("volume-{number}"))
+/// Attaches mounts at the directories that [`stage_later`] has created.
+fn attach_later(root: &Path, backing: MountBacking, mounts: &[OwnedFd]) -> Result<(), OsError> {
+    for (number, mount) in mounts.iter().enumerate() {
+        attach(mount, &staging_path(root, backing, number))?;
+    }
+    Ok(())
 }
 
-/// Attaches the container's root filesystem and volumes at the staging paths from which CRIU takes them.
-fn attach_late((overlay, volumes): &(OwnedFd, MountSteps), root: &Path) -> Result<(), OsError> {
-    attach(overlay, root)?;
-    let mut volumes = volumes.mounts.iter().enumerate();
-    volumes.try_for_each(|(number, volume)| attach(volume, &volume_staging_path(root, number)))
+/// Returns a sibling of the container's `root`, under the same shared mount.
+fn staging_path(root: &Path, backing: MountBacking, number: usize) -> PathBuf {
+    root.with_file_name(format!("{backing:?}-{number}").to_lowercase())
 }
 
 /// Creates the mount point for the container's root filesystem under a shared mount. CRIU may run in a copy

@@ -58,6 +58,8 @@ impl Node {
             idmap: Some(IdMap::at(HOST_ID_BASE)),
             layers: vec![self.image()],
             writable_dir: self.runtime.instance_dir(&instance),
+            writable_bytes: 1 << 30,
+            device_minors: Vec::new(),
             cgroup: self.cgroups.instance(&instance),
             link: None,
             secret_env: None,

@@ -164,7 +164,7 @@ fn full() -> spec::WorkloadSpec {
             bandwidth: Some(MemoryBytes(50 << 20)),
             verify: spec::Verification::Contents,
             automatic: false,
-            fallback: spec::MigrationFallback::Restart,
+            fallback: spec::MigrationFallback::Restart,allow_file_renumbering: true,
         },
         on_node_loss: Some(spec::NodeLossPolicy::Restore),
         checkpoint: Some(spec::CheckpointPolicy { interval: Duration::from_secs(600), keep: 5 }),

@@ -28,6 +28,9 @@ pub struct MigrationParams {
     /// committed.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub verify: Verification,
+    /// See [`crate::spec::MigrationPolicy::allow_file_renumbering`].
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub allow_file_renumbering: bool,
 }
 
 /// How long a task may stay frozen after pre-copy has converged before the migration is aborted.
@@ -121,6 +124,7 @@ mod tests {
             engine: TrackingEngine::WriteProtect,
             downtime_budget_ms: 100,
             max_downtime_ms: None,
+            allow_file_renumbering: false,
             timeout_ms: 600_000,
             on_timeout: OnTimeout::Cancel,
             bandwidth_bytes_per_s: None,

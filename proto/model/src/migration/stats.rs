@@ -13,6 +13,8 @@ pub struct MigrationStats {
     pub bytes: TransferBytes,
     /// How much of `bytes` was sent while the task was frozen.
     pub frozen_bytes: u64,
+    /// Whether the task's files got other device or inode numbers on the target.
+    pub files_renumbered: bool,
     /// The task's memory when it was frozen, in bytes.
     pub memory_bytes: u64,
     /// Freeze time: from the freeze on the source to the resume on the target, in µs.
@@ -124,6 +126,7 @@ impl MigrationStats {
         self.memory_bytes = self.memory_bytes.max(other.memory_bytes);
         self.freeze_us = self.freeze_us.max(other.freeze_us);
         self.throttle_percent = self.throttle_percent.max(other.throttle_percent);
+        self.files_renumbered |= other.files_renumbered;
         *self != old
     }
 }

@@ -364,6 +364,7 @@ fn placeholder_params() -> MigrationParams {
         engine: TrackingEngine::None,
         downtime_budget_ms: 0,
         max_downtime_ms: None,
+        allow_file_renumbering: false,
         timeout_ms: 0,
         on_timeout: OnTimeout::Cancel,
         bandwidth_bytes_per_s: None,
@@ -376,11 +377,15 @@ pub(super) fn restore(
     state: &mut State,
     name: &CheckpointName,
     as_workload: Option<&WorkloadName>,
+    allow_file_renumbering: bool,
 ) -> OpResult {
-    let subject = restorable(state, name)?.subject.clone();
+    let mut subject = restorable(state, name)?.subject.clone();
     match as_workload {
         None => restore_in_place(state, name, &subject),
-        Some(workload) => restore_as(state, name, subject, workload),
+        Some(workload) => {
+            subject.spec.migration.allow_file_renumbering |= allow_file_renumbering;
+            restore_as(state, name, subject, workload)
+        }
     }
 }
 
@@ -411,7 +416,7 @@ pub(super) fn restore_after_reboot(state: &mut State, node: &NodeName) {
     let names: Vec<CheckpointName> = chosen.map(|checkpoint| checkpoint.name.clone()).collect();
     for name in names {
         // The restore is refused for a task that the workload no longer needs.
-        let _ = restore(state, &name, None);
+        let _ = restore(state, &name, None, false);
     }
 }
 

@@ -47,7 +47,7 @@ pub(super) fn put_new(
         id,
         revision,
         ip,
-devices: DeviceRange::default(),
+        devices: DeviceRange::default(),
         floating_ip: None,
         node: None,
         epoch: Epoch(0),
@@ -84,7 +84,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
     let instead = if let StartSource::ImageFallback { why } = start { Some(why) } else { None };
     let (revision, policy) = (workload.revision, workload.spec.node_loss());
     let template = workload.spec.template.clone();
-let devices = state.choose_devices(&task, template.device_count(), node);
+    let devices = state.choose_devices(&task, template.device_count(), node);
     let epoch = state.epoch_grants().next(id);
     // Rescheduling after a node loss counts as a restart; after a requested stop it doesn't.
     let lost = task.node.clone().filter(|_| task.observed.phase == TaskPhase::Unknown);
@@ -97,7 +97,7 @@ let devices = state.choose_devices(&task, template.device_count(), node);
     state.put_task(Task {
         revision,
         floating_ip,
-devices,
+        devices,
         node: Some(node.clone()),
         epoch,
         desired: DesiredState::Run,

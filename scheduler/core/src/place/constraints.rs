@@ -165,9 +165,9 @@ impl Constraints {
         when: Horizon,
     ) -> Result<(), PlacementBlocker> {
         feasible_with(&self.needs, node, snapshot.free(node, when))?;
-if let Some((_, other)) = self.needs.device_clashes.iter().find(|(name, _)| *name == node.name) {
-return Err(PlacementBlocker::DeviceNumbers { task: other.clone() });
-}
+        if let Some((_, other)) = self.needs.device_clashes.iter().find(|(name, _)| *name == node.name) {
+            return Err(PlacementBlocker::DeviceNumbers { task: other.clone() });
+        }
         for (resource, &needs) in &self.needs.counted {
             let free = snapshot.free_count(node, resource, when);
             if needs > free {

@@ -22,6 +22,7 @@ pub(super) fn migration_params(
         engine,
         downtime_budget_ms: millis(policy.downtime_budget),
         max_downtime_ms: policy.max_downtime.map(millis),
+        allow_file_renumbering: policy.allow_file_renumbering,
         timeout_ms: millis(policy.timeout),
         on_timeout: policy.on_timeout,
         bandwidth_bytes_per_s: policy.bandwidth.map(|bytes| bytes.0),

@@ -81,7 +81,7 @@ fn summary_item(blocker: &PlacementBlocker) -> (u8, String) {
         PlacementBlocker::Counted { resource, .. } => (26, resource.clone()),
         PlacementBlocker::MemoryInUse { .. } => (27, String::new()),
         PlacementBlocker::NoFloatingIp { why } => (28, format!("without a floating IP ({why})")),
-PlacementBlocker::DeviceNumbers { .. } => (30, "where its device numbers are taken".into()),
+        PlacementBlocker::DeviceNumbers { .. } => (30, "where its device numbers are taken".into()),
         PlacementBlocker::NotOnNetwork { network } => {
             (29, format!("not on the floating IP's network {network}"))
         }

@@ -129,7 +129,11 @@ fn plan_restores(state: &State, plan: &mut Plan) {
         {
             plan.push_for(
                 task,
-                Op::RestoreCheckpoint { name: name.clone(), as_workload: None },
+                Op::RestoreCheckpoint {
+                    name: name.clone(),
+                    as_workload: None,
+                    allow_file_renumbering: false,
+                },
                 "stopped by a drain",
             );
         }

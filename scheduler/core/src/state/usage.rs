@@ -159,7 +159,10 @@ fn container_requests(container: &Container) -> ResourceAmounts {
 impl AllocationIndex {
     pub(super) fn of(tables: &StateTables) -> AllocationIndex {
         let mut usage = AllocationIndex::default();
-        for task in tables.tasks.values() { usage.count_task(tables, task); usage.devices.update(&task.id, DeviceRange::default(), task.devices); }
+        for task in tables.tasks.values() {
+            usage.count_task(tables, task);
+            usage.devices.update(&task.id, DeviceRange::default(), task.devices);
+        }
         tables.migrations.records.values().for_each(|m| usage.count_migration(tables, m));
         tables.volumes.records().values().for_each(|volume| usage.count_volume(volume));
         usage

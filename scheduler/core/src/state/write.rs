@@ -9,8 +9,8 @@ use crate::outcome::{AffectedNodes, Change};
 use crate::trust::Trust;
 use crate::version::ClusterVersion;
 use crate::witness::WitnessSets;
-use dray_model::devices::DeviceRange;
 use dray_model::balancer::BalancerSettings;
+use dray_model::devices::DeviceRange;
 use dray_model::event::{Event, EventLevel};
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::image::Image;
@@ -233,8 +233,8 @@ impl State {
             self.usage.drop_task(&self.tables, old);
             self.progress.drop_task(&self.tables, old);
         }
-let old_devices = old.as_ref().map(|old| old.devices).unwrap_or_default();
-self.usage.devices.update(&task.id, old_devices, task.devices);
+        let old_devices = old.as_ref().map(|old| old.devices).unwrap_or_default();
+        self.usage.devices.update(&task.id, old_devices, task.devices);
         self.usage.count_task(&self.tables, &task);
         self.progress.count_task(&self.tables, &task);
         // A status change that only confirms the assignment doesn't affect any node.
@@ -272,7 +272,7 @@ self.usage.devices.update(&task.id, old_devices, task.devices);
         self.affect_task(&task);
         self.tables.tasks.remove(id);
         self.restoring.remove(id);
-self.usage.devices.update(id, task.devices, DeviceRange::default());
+        self.usage.devices.update(id, task.devices, DeviceRange::default());
         self.tables.addresses.release(task.ip);
         self.tables.grants.retire(id);
         self.prune_templates(&id.workload);

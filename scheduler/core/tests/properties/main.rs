@@ -516,6 +516,7 @@ impl World {
             Input::Restore { pick, as_workload } => Op::RestoreCheckpoint {
                 name: self.checkpoint(*pick)?,
                 as_workload: as_workload.map(workload),
+                allow_file_renumbering: false,
             },
             Input::DeleteCheckpoint { pick } => Op::DeleteCheckpoint { name: self.checkpoint(*pick)? },
             Input::ReportCheckpoint { pick, node: n, event } => {

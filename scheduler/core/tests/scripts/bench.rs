@@ -252,6 +252,7 @@ impl Bench {
             "restore" => Op::RestoreCheckpoint {
                 name: args.at(1).parse().unwrap(),
                 as_workload: args.key("as").map(|name| name.parse().unwrap()),
+                allow_file_renumbering: false,
             },
             _ => self.rare_op(args),
         }

@@ -50,7 +50,7 @@ impl ClusterMarkers {
         let is_in = |dir: &Path| resource.contains(&format!("{}/", dir.display()));
         // Every local cluster mounts its namespaces in its own directory.
         let is_clusters = is_in(&clusters_dir()) || resource.ends_with("/ns") || resource.contains("/ns/");
-        let is_installed = is_in(Path::new("/var/lib/dray/volumes"));
+        let is_installed = is_in(Path::new("/var/lib/dray"));
         let is_anybodys =
             !resource.contains("dray-") && !resource.starts_with("cgroup ") && !is_clusters && !is_installed;
         is_anybodys || is_in(&self.dir) || resource.contains(self.cgroup.trim_start_matches("dray-local-"))

@@ -260,7 +260,7 @@ fn campaign_automatic_migrations() -> Result<()> {
             cluster,
             "sqlite",
             sqlite,
-            json!({ "replicas": 2, "migration": { "downtimeBudget": "2s" } }),
+            json!({ "replicas": 2, "migration": { "downtimeBudget": "2s", "allowFileRenumbering": true } }),
             json!({}),
         )?;
         let names: Vec<String> = (0..REPLICAS).map(|slot| format!("redis-{slot}")).collect();

@@ -4,7 +4,7 @@
 use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
-use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::cluster::{Cluster, with_cluster, with_handover};
 use dray_e2e::{short_or_full, wait};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -95,7 +95,7 @@ fn cluster_cpu_baseline_applies_unless_the_workload_has_its_own() -> Result<()> 
 
 #[test]
 fn sqlite_keeps_writing_and_locking_wherever_its_files_are() -> Result<()> {
-    with_cluster("sqlite", TWO_NODES, |cluster| {
+    with_handover("sqlite", TWO_NODES, |cluster| {
         cluster.import("python")?;
         let task = &start(cluster, "sqlite", &["databases"])?;
         for flags in [["--verify", "contents"], ["--mode", "postcopy"], ["--mode", "stopcopy"]] {
@@ -399,7 +399,7 @@ fn start(cluster: &Cluster, name: &str, cases: &[&str]) -> Result<String> {
         "volumes": [{"name": "data", "mountPath": "/data", "size": "16Mi"}],
     });
     let spec = json!({
-        "migration": {"downtimeBudget": "5s"},
+        "migration": {"downtimeBudget": "5s", "allowFileRenumbering": true},
         "template": {"terminationGracePeriod": "0s", "restart": {"mode": "never"}, "containers": [container]},
     });
     let manifest =

@@ -6,6 +6,7 @@ use dray_e2e::cluster::disks::{FullDisk, THICK_VOLUMES};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster, with_disks};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
+use rustix::fs::{FallocateFlags, fallocate};
 use std::time::Duration;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
@@ -16,13 +17,8 @@ fn node_enforces_disk_limits_and_reserve() -> Result<()> {
         cluster.import("busybox")?;
         cluster.apply(&shell("calm", 1, "exec sleep 9999"))?;
         let home = cluster.wait_running("calm-0")?.node;
-        for script in [
-            "fallocate -l 70M /file",
-            "exec 3>/file; rm /file; fallocate -l 70M /dev/fd/3",
-            "cat /dev/zero >/file",
-        ] {
-            check_writer_is_killed(cluster, script).context(script)?;
-        }
+        check_layer_is_limited(cluster)?;
+        check_writer_is_killed(cluster)?;
         ensure!(cluster.wait_running("calm-0")?.restarts == 0, "an unrelated task was killed");
 
         let away = cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
@@ -88,20 +84,48 @@ fn with_volume() -> String {
     shell("db", 1, "exec sleep 9999").replace("resources:", volume)
 }
 
-/// Checks that a task running `script` is killed for exceeding its disk limit, and that its space is freed.
-/// The task is migrated first, because the shim of a restored container has the container's files mounted.
-fn check_writer_is_killed(cluster: &Cluster, script: &str) -> Result<()> {
-    let manifest = shell("greedy", 1, &format!("until [ -e /go ]; do sleep 0.1; done; {script}; sleep 9999"));
+/// Starts a task that may fill its writable layer, and migrates it: the limits must hold on a target too.
+fn start_greedy(cluster: &Cluster) -> Result<()> {
+    let manifest = shell("greedy", 1, "exec sleep 9999");
     // The test disks are memory-backed, so raise the memory limit.
     cluster.apply(&manifest.replace("restart: {", "restart: { mode: never,").replace("64Mi", "256Mi"))?;
     cluster.wait_running("greedy-0")?;
+    cluster.ctl(&["migrate", "greedy-0", "--wait"]).map(drop)
+}
+
+/// Checks that a task can't write more than half of the disk, and still migrates when it has.
+fn check_layer_is_limited(cluster: &Cluster) -> Result<()> {
+    start_greedy(cluster)?;
+    for script in [
+        "fallocate -l 70M /file",
+        "exec 3>/file; rm /file; fallocate -l 70M /dev/fd/3",
+        "sync -f /; yes | cat >/file",
+    ] {
+        let output = cluster.ctl_output(&["exec", "greedy-0", "--", "sh", "-c", script], b"")?;
+        ensure!(String::from_utf8_lossy(&output.stderr).contains("No space left"), "{script}: {output:?}");
+    }
+
+    let describe = || cluster.ctl(&["exec", "greedy-0", "--", "sh", "-c", "du -m /file; md5sum /file"]);
+    let before = describe()?;
+    ensure!(before.starts_with("64"), "{before}");
     cluster.ctl(&["migrate", "greedy-0", "--wait"])?;
-    let _ended = cluster.ctl(&["exec", "greedy-0", "touch", "/go"]);
+    ensure!(describe()? == before, "the full layer has changed");
+    cluster.ctl(&["delete", "workload", "greedy", "--wait"]).map(drop)
+}
+
+/// Checks that a task which fills the rest of the disk is killed, and that its space is freed.
+fn check_writer_is_killed(cluster: &Cluster) -> Result<()> {
+    start_greedy(cluster)?;
+    let disk = cluster.data_dir(&cluster.task("greedy-0")?.node)?;
+    let free_bytes = || rustix::fs::statvfs(&disk).map(|disk| disk.f_bavail * disk.f_frsize);
+    let other_data = tempfile::tempfile_in(&disk)?;
+    fallocate(&other_data, FallocateFlags::empty(), 0, free_bytes()? - (40 << 20))?;
+
+    let _ended = cluster.ctl(&["exec", "greedy-0", "--", "sh", "-c", "yes | cat >/file; sync -f /"]);
     wait::until_ok("the task to be killed and its disk space to be freed", WAIT_TIMEOUT, || {
         let task = cluster.task("greedy-0")?;
-        ensure!(task.message.contains("outside its volumes: the node's limit is 64 MiB"), "{task:?}");
-        let disk = rustix::fs::statvfs(cluster.data_dir(&task.node)?)?;
-        ensure!(disk.f_bavail > disk.f_blocks / 2, "{} blocks are free", disk.f_bavail);
+        ensure!(task.message.contains("outside its volumes") && task.message.contains("full"), "{task:?}");
+        ensure!(free_bytes()? > 30 << 20, "{} bytes are free", free_bytes()?);
         Ok(())
     })?;
     cluster.ctl(&["delete", "workload", "greedy", "--wait"]).map(drop)

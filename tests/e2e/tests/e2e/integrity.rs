@@ -163,7 +163,7 @@ fn campaign_sqlite_with_contents_verified() -> Result<()> {
 fn campaign(name: &str, program: &str, (writers, migrations): (u32, usize), verify: &str) -> Result<()> {
     let migrations = dray_e2e::migration_count(migrations)?;
     with_cluster(name, TWO_NODES, |cluster| {
-        start(cluster, program, json!({ "verify": verify }))?;
+        start(cluster, program, json!({ "verify": verify, "allowFileRenumbering": true }))?;
         let mut freezes_ms = Vec::new();
         for number in 1..=migrations {
             let migrated = cluster
@@ -248,8 +248,13 @@ fn check_rolled_back(cluster: &Cluster, migration: &Migration, difference: &str)
 /// Zeroes one block of a file that the target has already received, and that the source won't send again.
 fn zero_file_block(cluster: &Cluster, target: &str) -> Result<()> {
     let file = wait::until("the file on the target", WAIT_TIMEOUT, || {
-        let containers = fs::read_dir(cluster.data_dir(target)?.join("containers"))?.flatten();
-        let mut files = containers.map(|container| container.path().join("writable/upper/tmp/still"));
+        let containers = fs::read_dir(format!(
+            "/proc/{}/root{}/containers",
+            cluster.pid(target)?,
+            cluster.data_dir(target)?.display()
+        ))?
+        .flatten();
+        let mut files = containers.map(|container| container.path().join("writable/files/upper/tmp/still"));
         Ok(files.find(|file| fs::read(file).is_ok_and(|content| content.last() == Some(&b's'))))
     })?;
     Ok(fs::File::options().write(true).open(file)?.write_all_at(&[0; 4096], 2 << 20)?)
@@ -258,7 +263,7 @@ fn zero_file_block(cluster: &Cluster, target: &str) -> Result<()> {
 /// Makes the kernel silently drop all further block trace records of a node's volume.
 fn stop_tracing(cluster: &Cluster, node: &str) -> Result<()> {
     const SCRIPT: &str = r#"mount -t tracefs none /sys/kernel/tracing
-        device=$(dirname "$(dirname "$(grep -l "^$1/" /sys/block/loop*/loop/backing_file)")")
+        device=$(dirname "$(dirname "$(grep -l "^$1/volumes/" /sys/block/loop*/loop/backing_file)")")
         filter=$(grep -l "^dev == $((7 << 20 | $(cut -d: -f2 "$device/dev"))) " /sys/kernel/tracing/instances/dray-volume-*/events/block/block_rq_complete/filter)
         for one in $filter; do echo 0 >"${one%/events/*}/tracing_on"; done; test -n "$filter""#;
     let output = Command::new("unshare")

@@ -81,8 +81,9 @@ fn store_secret(cluster: &Cluster, verb: &str, key: &str, value: &str) -> Result
 /// Lists the files under `places` that contain a secret value, searching as `user` in the daemon's mount
 /// namespace.
 fn find_secret_files(cluster: &Cluster, daemon: &str, user: u32, paths: &str) -> Result<String> {
+    // With `-z`, grep skips the holes of disk images.
     let script = format!(
-        "setpriv --reuid {user} --regid {user} --clear-groups grep -rlasE -D skip '{SECRET_PATTERN}' {paths}"
+        "setpriv --reuid {user} --regid {user} --clear-groups grep -rlaszE -D skip '{SECRET_PATTERN}' {paths}"
     );
     let namespace = format!("--mount=/proc/{}/ns/mnt", cluster.pid(daemon)?);
     let output = Command::new("nsenter").args([&namespace, "sh", "-c", &script]).output()?;

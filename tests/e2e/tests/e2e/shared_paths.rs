@@ -62,7 +62,8 @@ fn lock_on_a_shared_path_is_a_named_blocker() -> Result<()> {
         cluster.import("python")?;
         let manifest = shell("app", 1, LOCKER)
             .replace("busybox:1", "python:3.11\n        user: '0'")
-            .replace("/bin/sh", "python3");
+            .replace("/bin/sh", "python3")
+            .replace("migration: {", "migration: { allowFileRenumbering: true,");
         let (share, point) = start_on_first_node(cluster, &manifest)?;
         mount(cluster, "node-2", &share, &point)?;
         wait_for_output(cluster, &DRY_RUN, "can be migrated")?;

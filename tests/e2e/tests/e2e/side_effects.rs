@@ -197,7 +197,7 @@ fn manifest(function: &str, limit: Option<&str>) -> String {
         "resources": {"requests": {"memory": "8Mi"}, "limits": {"memory": limit}},
     });
     let spec = json!({
-        "migration": {"downtimeBudget": "5s"},
+        "migration": {"downtimeBudget": "5s", "allowFileRenumbering": true},
         "template": {"terminationGracePeriod": "0s", "restart": {"mode": "never"}, "containers": [container]},
     });
     let metadata = json!({"name": function.replace('_', "-")});

@@ -267,6 +267,7 @@ fn sqlite_with_four_writers_in_default_mode() -> Result<()> {
 fn sqlite(mode: &str) -> Result<()> {
     let program = AppSpec {
         name: "sqlite",
+        identifies_files: true,
         image: "python",
         command: &["/usr/bin/python3", "-c", include_str!("served/rows.py"), mode],
         client: "busybox",

@@ -8,6 +8,8 @@ use std::panic::resume_unwind;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
+use rustix::fs::{FileType, Stat};
+
 use super::snapshot::{FactSubject, Snapshot};
 use checkpoint_memory::dirty::processes;
 use checkpoint_process::freezer::Freezer;
@@ -47,6 +49,8 @@ pub(super) struct Container {
     ids_by_pid: BTreeMap<i32, u32>,
     pub(super) users: IdMap,
     pub(super) groups: IdMap,
+    /// See [`crate::spec::DumpSpec::stable_devices`]. Empty on the target.
+    pub(super) stable_devices: Vec<u64>,
 }
 
 impl Container {
@@ -60,7 +64,21 @@ impl Container {
             ids_by_pid: found.iter().map(|(&id, &pid)| (pid, id)).collect(),
             users: IdMap::parse(&dir.read("uid_map")?),
             groups: IdMap::parse(&dir.read("gid_map")?),
+            stable_devices: Vec::new(),
         })
+    }
+
+    /// Whether the inode numbers of the files on a device are recorded.
+    pub(super) fn compares_inodes_on(&self, device: u64) -> bool {
+        self.side == Side::Target || self.stable_devices.contains(&device)
+    }
+
+    /// Returns a file's inode number if it is compared. CRIU creates deleted files and sockets anew.
+    pub(super) fn compared_inode(&self, path: &str, file: &Stat) -> Option<u64> {
+        let is_kept = path != ProcDir::DELETED
+            && file.st_nlink > 0
+            && !FileType::from_raw_mode(file.st_mode).is_socket();
+        (is_kept && self.compares_inodes_on(file.st_dev)).then_some(file.st_ino)
     }
 
     /// Returns whether the cgroup still contains exactly the recorded processes.

@@ -69,7 +69,7 @@ impl Inspection {
     pub(super) fn mappings(container: &Container) -> io::Result<Self> {
         let (mut inspection, files) = (Self::default(), mappings::FileNameCache::default());
         inspect_each(&container.processes, &mut inspection.snapshot, |&process, into| {
-            mappings::record(container.side, process, &files, into)
+            mappings::record(container, process, &files, into)
         })?;
         Ok(inspection)
     }
@@ -104,7 +104,7 @@ impl Inspection {
         let opened = inspect_each(numbers, &mut self.snapshot, |(process, fds), into| {
             let dir = ProcDir::of(process.pid)?;
             process::record(container, *process, &dir, into)?;
-            descriptors::record(*process, &dir, fds, into)
+            descriptors::record(container, *process, &dir, fds, into)
         })?;
         self.objects = distinct(opened.into_iter().flatten(), &mut self.snapshot);
         Ok(self)

@@ -157,6 +157,10 @@ impl Difference<'_> {
                 .is_some_and(|(was, is)| (0..TICK_US_MAX).contains(&(is - was)))
     }
 
+    pub(super) fn is_file_lock(&self) -> bool {
+        self.row == Row::Locks && matches!(self.subject, FactSubject::Descriptor(..))
+    }
+
     /// Returns whether a file is only mapped under another name, of which one is deleted. CRIU uses
     /// one name for all mappings of a file, and sem_open(3) maps a new file under a temporary one.
     pub(super) fn is_other_link(&self) -> bool {

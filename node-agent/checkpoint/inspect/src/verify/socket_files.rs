@@ -7,8 +7,8 @@
 //! in the CRIU images.
 
 use std::collections::BTreeSet;
-use std::ffi::OsStr;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::ffi::{OsStr, OsString};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -25,6 +25,7 @@ use checkpoint_criu::wire::{self, MalformedMessage, RawMessage};
 use checkpoint_process::inject::{InjectionSession, inject_syscalls};
 use checkpoint_process::ranges::PAGE_BYTES;
 use checkpoint_process::sys::socket;
+use dray_linux::process::{descriptors, duplicate_fd, pidfd};
 
 const FILE: &str = "its file";
 
@@ -41,6 +42,28 @@ pub(super) fn record(socket: BorrowedFd<'_>, subject: FactSubject, init: i32, in
         into.record(Row::Sockets, subject, FILE, path);
         into.record(Row::Sockets, subject, "the number of its file's names", names);
     }
+}
+
+/// Lists the files of a frozen container's Unix sockets, each as its open directory and its name.
+pub fn bound_sockets(init: i32, pids: &[i32]) -> io::Result<Vec<(OwnedFd, OsString)>> {
+    let mut paths = BTreeSet::new();
+    for &pid in pids {
+        let process = pidfd(pid)?;
+        for fd in descriptors(pid, |link| link.as_os_str().as_bytes().starts_with(b"socket:"))? {
+            // Other sockets have no file.
+            if let Ok((bound, stat)) = bound(duplicate_fd(&process, fd)?.as_fd()) {
+                paths.extend(current_path(bound, &stat, init));
+            }
+        }
+    }
+
+    let mut files = Vec::new();
+    for path in paths {
+        let parts = path.parent().and_then(Path::to_str).zip(path.file_name());
+        let (parent, name) = parts.ok_or(io::ErrorKind::InvalidFilename)?;
+        files.push((directory(init, parent)?, name.to_owned()));
+    }
+    Ok(files)
 }
 
 /// Returns the inodes of the sockets whose bound path was unlinked after being hard-linked to another name.
@@ -126,17 +149,20 @@ fn is_deleted(bound: &Path) -> bool {
 /// Returns the path of a socket's file inside the container, and its link count.
 fn file(socket: BorrowedFd<'_>, init: i32) -> io::Result<(String, u64)> {
     let (bound, stat) = bound(socket)?;
-    let path = if is_deleted(&bound) {
-        bound.parent().filter(|_| stat.st_nlink > 0).and_then(|dir| other_name(init, dir, &stat))
-    } else {
-        Some(bound)
-    };
+    let path = current_path(bound, &stat, init);
     Ok((
         path.map_or(ProcDir::DELETED.to_owned(), |path| {
             path.as_os_str().as_bytes().escape_ascii().to_string()
         }),
         stat.st_nlink,
     ))
+}
+
+fn current_path(bound: PathBuf, stat: &Stat, init: i32) -> Option<PathBuf> {
+    if !is_deleted(&bound) {
+        return Some(bound);
+    }
+    bound.parent().filter(|_| stat.st_nlink > 0).and_then(|dir| other_name(init, dir, stat))
 }
 
 /// Searches `parent` for a hard link to a socket's file.

@@ -45,6 +45,7 @@ compared! {
     Terminals "terminal" Both "The controlling terminal, its foreground group, and the modes and size of open terminals"
     Mappings "mappings" Criu "Addresses, protection, file and offset of memory mappings; flags set by `mlock` and `madvise`"
     Descriptors "descriptors" Both "The target, flags and offset of each file descriptor; size and seals of deleted files and memfds; whether an `O_TMPFILE` can be linked"
+    Inodes "file identity" Dray "The inode numbers of open, mapped, locked and watched files. Device numbers are checked for each mount"
     Owners "ownership" Both "Owner and mode of sockets, pipes and deleted files"
     Locks "locks" Both "POSIX locks, open file description locks, `flock`, leases; the `SEM_UNDO` adjustments of System V semaphores"
     Events "events" Criu "What epoll, inotify and signalfd watch for; the count of an eventfd"

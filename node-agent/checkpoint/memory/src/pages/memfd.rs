@@ -14,9 +14,7 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
-use rustix::fs::{
-    AtFlags, CWD, FallocateFlags, MemfdFlags, Mode, OFlags, fallocate, linkat, memfd_create, openat,
-};
+use rustix::fs::{AtFlags, CWD, FallocateFlags, MemfdFlags, Mode, OFlags, fallocate, linkat, memfd_create};
 use serde::{Deserialize, Serialize};
 
 use checkpoint_process::ranges::{Ranges, Span};
@@ -90,23 +88,18 @@ impl ReceivedMemfd {
 }
 
 impl IncomingMemfd {
-    /// Creates an empty file whose pages are charged to the memory cgroup at `cgroup`. `dir_of` finds a directory on
-    /// the file system that has the files of one of the container's mounts.
+    /// Creates an empty file whose pages are charged to the memory cgroup at `cgroup`. `unnamed_on` provides an
+    /// `O_TMPFILE` on the file system of one of the container's mounts.
     pub fn create(
         origin: MemfdOrigin,
         cgroup: &Path,
-        dir_of: impl FnOnce(&Path) -> io::Result<PathBuf>,
+        unnamed_on: impl FnOnce(&Path) -> io::Result<OwnedFd>,
     ) -> io::Result<Self> {
         let file = File::from(match &origin.kind {
             MemfdKind::Memory { name, huge_page_bytes } => {
                 memfd_create(OsStr::from_bytes(name), memfd_flags(*huge_page_bytes)?)?
             }
-            MemfdKind::Deleted { mount } => openat(
-                CWD,
-                dir_of(mount)?,
-                OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC,
-                Mode::RUSR | Mode::WUSR,
-            )?,
+            MemfdKind::Deleted { mount } => unnamed_on(mount)?,
         });
         let procs = File::options().write(true).open(cgroup.join("cgroup.procs"))?;
         let (requests, theirs) = UnixStream::pair()?;

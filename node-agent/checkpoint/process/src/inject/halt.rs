@@ -1,4 +1,4 @@
-//! Briefly stops all threads of a process with ptrace.
+//! Briefly stops all threads of a process, or of a container, with ptrace.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,7 +7,8 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use super::wait::{Tracee, is_alive};
-use super::{InjectError, on_tracer_thread};
+use super::{InjectError, RESTORED_STOP_TIMEOUT, on_tracer_thread};
+use crate::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
 use crate::sys::ptrace;
 use dray_linux::process::pidfd;
 
@@ -25,6 +26,52 @@ pub fn with_threads_stopped<T: Send>(pid: i32, work: impl FnOnce() -> T + Send) 
         stop_all(pid, &pidfd(pid).map_err(|cause| InjectError::Seize { pid, cause })?)?;
         Ok(work())
     })
+}
+
+/// Keeps a frozen container stopped with ptrace instead, so that `work` can inject syscalls with
+/// [`super::InjectionSession::while_stopped`]. None of the container's own code runs, and it is frozen
+/// again afterwards.
+///
+/// # Errors
+/// Fails if a thread can't be stopped, if `work` fails, or if the freezer does.
+pub fn with_container_stopped<E>(
+    freezer: &Freezer,
+    work: impl FnOnce() -> Result<(), E> + Send,
+) -> Result<(), E>
+where
+    E: From<InjectError> + From<FreezerError> + Send,
+{
+    on_tracer_thread("halt", || {
+        let mut processes = Vec::new();
+        for pid in freezer.pids()? {
+            processes.push(interrupt_all(pid).map_err(|cause| InjectError::Seize { pid, cause })?);
+        }
+
+        freezer.thaw()?;
+        let done = await_stops(&processes).map_err(E::from).and_then(|()| work());
+        freezer.freeze(FREEZE_TIMEOUT)?;
+        done
+    })
+}
+
+/// Interrupts the threads of a frozen process, and returns them with its pidfd.
+fn interrupt_all(pid: i32) -> io::Result<(OwnedFd, Vec<i32>)> {
+    let threads = threads(pid)?;
+    for &thread in &threads {
+        ptrace::seize(thread)?;
+        ptrace::interrupt(thread)?;
+    }
+    Ok((pidfd(pid)?, threads))
+}
+
+fn await_stops(processes: &[(OwnedFd, Vec<i32>)]) -> Result<(), InjectError> {
+    let deadline = Instant::now() + RESTORED_STOP_TIMEOUT;
+    for (process, threads) in processes {
+        for &pid in threads {
+            Tracee { pid, process }.await_first_stop(deadline)?;
+        }
+    }
+    Ok(())
 }
 
 /// Stops threads until none is running. Loops because a running thread can spawn another.

@@ -186,21 +186,41 @@ impl InjectionSession {
         self.restore_and_detach()
     }
 
+    /// Injects syscalls into a process that this thread has seized and interrupted. The process stays
+    /// attached and stopped.
+    pub fn while_stopped<E: From<InjectError>>(
+        pid: i32,
+        work: impl FnOnce(&mut Self) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut session = Self::open(pid)?;
+        session.prepare()?;
+        let done = work(&mut session);
+        session.restore()?;
+        done
+    }
+
     fn restore_and_detach(&mut self) -> Result<(), InjectError> {
+        if matches!(self.state, SessionState::Detached) {
+            return Ok(());
+        }
+        self.restore()?;
+        self.context("detach", ptrace::detach(self.pid))
+    }
+
+    /// Gives the tracee its saved state back, and ends the session without detaching.
+    fn restore(&mut self) -> Result<(), InjectError> {
         match std::mem::replace(&mut self.state, SessionState::Detached) {
-            SessionState::Detached => return Ok(()),
-            SessionState::Seized => {}
-            SessionState::Prepared(saved) => self.restore_signal_mask(&saved)?,
+            SessionState::Detached | SessionState::Seized => Ok(()),
+            SessionState::Prepared(saved) => self.restore_signal_mask(&saved),
             SessionState::Injected(saved) => {
                 // Bring the tracee to an interrupt stop like the initial one, where the kernel decides
                 // whether to restart its original syscall.
                 self.context("interrupt the thread", ptrace::interrupt(self.pid))?;
                 self.run_to(ResumeMode::Continue, StopReason::Trap)?;
                 self.restore_registers(&saved)?;
-                self.restore_signal_mask(&saved)?;
+                self.restore_signal_mask(&saved)
             }
         }
-        self.context("detach", ptrace::detach(self.pid))
     }
 
     /// Runs the tracee until it enters the injected syscall. In a frozen v2 cgroup, the tracee stops for

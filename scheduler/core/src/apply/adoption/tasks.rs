@@ -152,7 +152,8 @@ impl<'a> Adoption<'a> {
         let task = Task {
             id: id.clone(),
             revision: assigned.revision,
-            ip: assigned.ip,devices: assigned.devices,
+            ip: assigned.ip,
+            devices: assigned.devices,
             floating_ip: assigned.floating_ip,
             node: Some(node.clone()),
             epoch: assigned.epoch,

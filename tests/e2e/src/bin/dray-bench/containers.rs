@@ -75,6 +75,8 @@ impl Bench {
             idmap: Some(IdMap::at(ID_MAP_BASE)),
             layers: vec![self.rootfs()],
             writable_dir: self.runtime.instance_dir(&instance),
+            writable_bytes: 1 << 30,
+            device_minors: Vec::new(),
             cgroup: self.cgroups.instance(&instance),
             link: None,
             secret_env: None,

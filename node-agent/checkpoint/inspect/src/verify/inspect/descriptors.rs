@@ -5,10 +5,11 @@ use std::io;
 
 use super::objects::{OpenObject, ProcessFd};
 use crate::proc::ProcDir;
-use crate::verify::container::Process;
+use crate::verify::container::{Container, Process};
 use crate::verify::snapshot::{FactSubject, OBJECT, Snapshot};
 use crate::verify::{Row, tmpfiles};
 use checkpoint_fixups::locks::LockEntry;
+use checkpoint_fixups::watches;
 
 /// The open(2) flags that remain meaningful after a file is opened.
 const PERSISTENT_FLAGS: i32 = libc::O_ACCMODE
@@ -30,6 +31,7 @@ const NAMESPACES: [&str; 8] = ["cgroup", "ipc", "mnt", "net", "pid", "time", "us
 /// Records the state of the file descriptors `fds`, and returns the kernel objects behind them (pipes,
 /// sockets and the like) that need further inspection.
 pub(super) fn record(
+    container: &Container,
     process: Process,
     dir: &ProcDir,
     fds: &[i32],
@@ -59,8 +61,19 @@ pub(super) fn record(
             tmpfiles::record(process, fd, into)?;
         }
         let info = infos.read(&name)?;
+        let stat = links.stat(&name)?;
+        if link.starts_with('/')
+            && let Some(inode) = container.compared_inode(&link, &stat)
+        {
+            into.record(Row::Inodes, holder.subject(), "the inode number", inode);
+        }
+        for (device, inode) in info.lines().filter_map(watches::inode) {
+            if container.compares_inodes_on(watches::stat_device(device)) {
+                into.record(Row::Inodes, holder.subject(), format_args!("inode {inode}"), "watched");
+            }
+        }
         if record_fdinfo(holder.subject(), &info, lasting, into) & libc::O_PATH == 0 {
-            objects.extend(OpenObject::of(holder, &link, &info, links.stat(&name)?));
+            objects.extend(OpenObject::of(holder, &link, &info, stat));
         }
     }
     Ok(objects)

@@ -1,13 +1,15 @@
 //! Records the memory mappings of a process (proc_pid_smaps(5)). The kernel splits and merges mappings
 //! freely, so adjacent ones that an application can't distinguish count as one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::{fmt, io};
 
+use rustix::fs::Stat;
+
 use crate::proc::ProcDir;
 use crate::verify::Row;
-use crate::verify::container::{Process, Side};
+use crate::verify::container::{Container, Process, Side};
 use crate::verify::snapshot::{FactSubject, Snapshot};
 use checkpoint_process::maps::MapsLine;
 use checkpoint_process::ranges::{PAGE_BYTES, Span};
@@ -24,7 +26,7 @@ const DONT_EXPAND: u64 = 1 << 18;
 /// A cache of the names of memory-mapped files, keyed by [`vmas::Vma::path`]. The processes of a container
 /// mostly map the same files.
 #[derive(Default)]
-pub(super) struct FileNameCache(Mutex<BTreeMap<u64, Arc<str>>>);
+pub(super) struct FileNameCache(Mutex<BTreeMap<u64, (Arc<str>, Stat)>>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Mapping {
@@ -38,17 +40,23 @@ struct Mapping {
 }
 
 pub(super) fn record(
-    side: Side,
+    container: &Container,
     process: Process,
     files: &FileNameCache,
     into: &mut Snapshot,
 ) -> io::Result<()> {
     let dir = ProcDir::of(process.pid)?;
-    let all = match vmas::list(process.pid) {
-        Ok(listed) => files.name(&listed, &dir)?,
-        Err(_no_shortcut) => FileNameCache::default().name(&parse(&dir.read("smaps")?), &dir)?,
+    let own = FileNameCache::default();
+    let (listed, files) = match vmas::list(process.pid) {
+        Ok(listed) => (listed, files),
+        Err(_no_shortcut) => (parse(&dir.read("smaps")?), &own),
     };
-    for mapping in compared(side, all) {
+    let all = files.name(&listed, &dir)?;
+
+    for inode in files.inodes(&listed, container) {
+        into.record(Row::Inodes, FactSubject::Process(process.id), format_args!("inode {inode}"), "mapped");
+    }
+    for mapping in compared(container.side, all) {
         into.record(
             Row::Mappings,
             FactSubject::Process(process.id),
@@ -65,13 +73,22 @@ impl FileNameCache {
             (self.0.lock().unwrap_or_else(PoisonError::into_inner), bits(COMPARED_FLAGS));
         let named = |&vmas::Vma { start, end, flags, offset_pages, path }: &vmas::Vma| {
             if path != 0 && !names.contains_key(&path) {
-                names.insert(path, base_name(&dir.mapped(&format!("map_files/{start:x}-{end:x}"))?).into());
+                let (name, stat) = dir.mapped(&format!("map_files/{start:x}-{end:x}"))?;
+                names.insert(path, (base_name(&name).into(), stat));
             }
-            let file = names.get(&path).map(|name| (name.clone(), offset_pages.wrapping_mul(PAGE_BYTES)));
+            let file =
+                names.get(&path).map(|(name, _)| (name.clone(), offset_pages.wrapping_mul(PAGE_BYTES)));
             let is_kernel_owned = path == 0 && flags & DONT_EXPAND != 0;
             Ok(Mapping { start, end, flags: flags & compared, file, is_kernel_owned })
         };
         listed.iter().map(named).collect()
+    }
+
+    /// Lists the compared inode numbers among mappings that have been named.
+    fn inodes(&self, listed: &[vmas::Vma], container: &Container) -> BTreeSet<u64> {
+        let names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let files = listed.iter().filter_map(|vma| names.get(&vma.path));
+        files.filter_map(|(name, stat)| container.compared_inode(name, stat)).collect()
     }
 }
 
@@ -201,7 +218,7 @@ mod tests {
         let dir = ProcDir::of(shell.id().cast_signed()).unwrap();
         let both = [vmas::list(shell.id().cast_signed()).unwrap(), parse(&dir.read("smaps").unwrap())];
         let [quick, slow] = both.map(|listed| FileNameCache::default().name(&listed, &dir).unwrap());
-        let code = format!("rd ex {}+", base_name(&dir.mapped("exe").unwrap()));
+        let code = format!("rd ex {}+", base_name(&dir.mapped("exe").unwrap().0));
         shell.wait().unwrap();
         assert_eq!(quick, slow);
         assert!(quick.iter().any(|mapping| mapping.to_string().contains(&code)), "{quick:?}");

@@ -49,7 +49,7 @@ pub(super) fn record(
     let subject = FactSubject::Process(process.id);
     into.record(Row::Directories, subject, "the working directory", dir.link("cwd")?);
     into.record(Row::Directories, subject, ROOT, dir.link("root")?);
-    into.record(Row::Names, subject, "the program", dir.mapped("exe")?);
+    into.record(Row::Names, subject, "the program", dir.mapped("exe")?.0);
     for name in ["oom_score_adj", "personality"] {
         into.record(Row::Scheduling, subject, name, dir.read(name)?.trim());
     }

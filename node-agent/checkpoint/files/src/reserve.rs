@@ -1,0 +1,112 @@
+//! Finds the inodes of a tmpfs that the target must create before a round can use them.
+//!
+//! The target can only count upward ([`crate::inodes`]), so a round must announce every file up to its
+//! highest number. A scan of a running container misses files that are being created or renamed. So
+//! the first scan sets the round's highest number, and further scans look for the files below it.
+
+use std::collections::{BTreeMap, HashSet};
+use std::ffi::OsStr;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+
+use rustix::fs::{FileType, Mode, OFlags, fstat, openat, readlinkat};
+use rustix::io::Errno;
+
+use crate::error::TreeSendError;
+use crate::record::{Entry, EntryKind, path_of};
+use crate::root::{TreeRoot, joined, names};
+use crate::scan::{ctime_of, entry_from_stat};
+use crate::tree::PathUsage;
+
+/// How often a running container's tmpfs is scanned at most, while each scan sees it change.
+const SCANS_MAX: usize = 8;
+
+/// The inodes that the target has created.
+#[derive(Debug, Default)]
+pub(super) struct Reservations {
+    inodes: HashSet<u64>,
+    pub(super) highest: u64,
+}
+
+impl Reservations {
+    pub(super) fn contains(&self, inode: u64) -> bool {
+        self.inodes.contains(&inode)
+    }
+
+    /// Returns the new files with numbers up to `highest` in ascending order, and counts them as created.
+    pub(super) fn advance(
+        &mut self,
+        root: &TreeRoot,
+        highest: u64,
+        is_live: bool,
+    ) -> Result<Vec<Entry>, TreeSendError> {
+        if highest <= self.highest {
+            return Ok(Vec::new());
+        }
+
+        let mut search = Search { after: self.highest, up_to: highest, found: BTreeMap::new() };
+        let mut previous = None;
+        for _ in 0..SCANS_MAX {
+            let seen = Some(search.scan(root)?);
+            if !is_live || seen == previous {
+                break;
+            }
+            previous = seen;
+        }
+
+        self.highest = search.found.last_key_value().map_or(self.highest, |(inode, _)| *inode);
+        self.inodes.extend(search.found.keys());
+        Ok(search.found.into_values().collect())
+    }
+}
+
+struct Search {
+    after: u64,
+    up_to: u64,
+    found: BTreeMap<u64, Entry>,
+}
+
+impl Search {
+    /// Scans the tree, and returns when each directory was last changed. Files that vanish or can't be
+    /// read are left to the round, which reports them once the container is frozen.
+    fn scan(&mut self, root: &TreeRoot) -> Result<Vec<(i64, u64)>, TreeSendError> {
+        let mut changed = Vec::new();
+        let mut usage = PathUsage::default();
+        let mut pending = vec![Vec::new()];
+
+        while let Some(parent) = pending.pop() {
+            let Ok(directory) = root.directory(&path_of(&parent)) else { continue };
+            for name in names(&directory).into_iter().flatten().map_while(Result::ok) {
+                let name = OsStr::from_bytes(name.as_bytes());
+                let path = joined(&parent, name);
+                if !usage.has_capacity(&path) {
+                    return Err(TreeSendError::TooMany);
+                }
+                usage.add(&path);
+
+                if self.visit(&directory, name, &path) == Ok(FileType::Directory) {
+                    pending.push(path);
+                }
+            }
+            changed.extend(fstat(&directory).map(|stat| ctime_of(&stat)));
+        }
+
+        Ok(changed)
+    }
+
+    fn visit(&mut self, directory: &OwnedFd, name: &OsStr, path: &[u8]) -> Result<FileType, Errno> {
+        // A descriptor keeps a symlink's number and target together.
+        let file = openat(directory, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+        let stat = fstat(&file)?;
+
+        if self.after < stat.st_ino && stat.st_ino <= self.up_to {
+            let mut entry = Entry { inode: stat.st_ino, ..entry_from_stat(path, &stat) };
+            if entry.kind() == EntryKind::Symlink {
+                entry.target = readlinkat(&file, "", Vec::new())?.into_bytes();
+            }
+            self.found.insert(stat.st_ino, entry);
+        }
+
+        Ok(FileType::from_raw_mode(stat.st_mode))
+    }
+}

@@ -1,0 +1,52 @@
+//! Finds files whose users are known to depend on their device and inode numbers.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use checkpoint_fixups::locks::LockEntry;
+use checkpoint_process::bounded;
+use dray_linux::process::{descriptors, duplicate_fd, is_gone, pidfd};
+
+/// The start of an SQLite database, which is locked only during a transaction
+/// (<https://sqlite.org/fileformat.html>).
+const SQLITE_HEADER: [u8; 16] = *b"SQLite format 3\0";
+/// The size of an SQLite database is a multiple of its smallest page size.
+const SQLITE_PAGE_BYTES_MIN: u64 = 512;
+
+/// Returns a file on one of `devices` that one of the processes has locked, or open as a database.
+pub fn find_sensitive_file(pids: &[i32], devices: &[u64]) -> io::Result<Option<PathBuf>> {
+    for &pid in pids {
+        for fd in descriptors(pid, Path::is_absolute)? {
+            match path_if_sensitive(pid, fd, devices) {
+                Ok(None) => {}
+                Err(cause) if is_gone(&cause) || cause.raw_os_error() == Some(libc::EBADF) => {}
+                found => return found,
+            }
+        }
+    }
+
+    Ok(None)
+}
+
+fn path_if_sensitive(pid: i32, fd: i32, devices: &[u64]) -> io::Result<Option<PathBuf>> {
+    let link = format!("/proc/{pid}/fd/{fd}");
+    let file = fs::metadata(&link)?;
+    if !devices.contains(&file.dev()) {
+        return Ok(None);
+    }
+
+    let info = bounded::read_to_string(format!("/proc/{pid}/fdinfo/{fd}"))?;
+    let is_locked = LockEntry::parse_fdinfo(&info).next().is_some();
+    let has_pages = file.is_file() && file.len() > 0 && file.len().is_multiple_of(SQLITE_PAGE_BYTES_MIN);
+
+    if is_locked || has_pages && is_sqlite(pid, fd)? { fs::read_link(link).map(Some) } else { Ok(None) }
+}
+
+fn is_sqlite(pid: i32, fd: i32) -> io::Result<bool> {
+    // Opening the file again would break a lease on it.
+    let file = File::from(duplicate_fd(pidfd(pid)?, fd)?);
+    let mut start = [0; SQLITE_HEADER.len()];
+    Ok(file.read_exact_at(&mut start, 0).is_ok() && start == SQLITE_HEADER)
+}

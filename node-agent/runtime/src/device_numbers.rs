@@ -1,0 +1,186 @@
+//! Chooses the device numbers of overlay and tmpfs mounts.
+//!
+//! The kernel gives each such file system the lowest free *anonymous* number (major 0). To get a
+//! certain one, all free numbers up to it are occupied with placeholders, and only that one is
+//! released. A node keeps the placeholders for the cluster's whole range, so that no `/proc` or
+//! other mount ever takes a number that a migrating task will need.
+//!
+//! Any process on the machine can take a number in the moment that it is free. Callers must
+//! therefore check what they got.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::RangeInclusive;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use dray_linux::error::{OsContext, OsError};
+use rustix::fs::{fstat, minor};
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
+
+/// Number of placeholders that are created before one is asked for its number, which takes five
+/// times as long.
+const BATCH: usize = 32;
+
+/// How long a choice waits for containers that are being set up, which normally takes 10 ms.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a released number may take to become free, and the interval between attempts to get it.
+/// Between fork and exec, a child process holds all placeholders.
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(5);
+
+/// The anonymous device numbers that this process holds.
+#[derive(Debug, Default)]
+pub struct DeviceNumbers {
+    pool: Mutex<Pool>,
+    setup_ended: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct Pool {
+    /// The numbers to hold whenever they are free. Without any, placeholders last for one choice.
+    reserved: Option<RangeInclusive<u32>>,
+    held: BTreeMap<u32, OwnedFd>,
+    /// Placeholders below every number of interest.
+    below: Vec<OwnedFd>,
+    /// The number of [`SetupGuard`]s.
+    setups: usize,
+}
+
+/// Keeps reserved numbers from being released while a container mounts its `/proc`, `/sys` and `/dev`.
+#[derive(Debug)]
+pub struct SetupGuard<'a>(&'a DeviceNumbers);
+
+/// The exclusive right to release numbers. When it ends, the reserved ones that are free are occupied.
+pub(crate) struct Chooser<'a>(MutexGuard<'a, Pool>);
+
+impl DeviceNumbers {
+    /// Keeps other mounts from taking `minors`, for as long as this process lives. Each free number up
+    /// to the last takes a file descriptor and 0.1 ms.
+    pub fn reserve(&self, minors: RangeInclusive<u32>) -> io::Result<()> {
+        let mut pool = self.lock();
+        pool.reserved = Some(minors);
+        pool.occupy(&[])
+    }
+
+    /// Returns the first of `minors` that a file system on this machine has.
+    pub fn find_taken(&self, minors: &[u32]) -> io::Result<Option<u32>> {
+        let mut chooser = Chooser(self.lock());
+        chooser.0.occupy(minors)?;
+        Ok(minors.iter().copied().find(|minor| !chooser.0.held.contains_key(minor)))
+    }
+
+    /// Call this before a container is created or restored.
+    #[must_use]
+    pub fn guard_setup(&self) -> SetupGuard<'_> {
+        self.lock().setups += 1;
+        SetupGuard(self)
+    }
+
+    pub(crate) fn chooser(&self) -> Chooser<'_> {
+        let is_busy = |pool: &mut Pool| pool.reserved.is_some() && pool.setups > 0;
+        let waited = self.setup_ended.wait_timeout_while(self.lock(), SETUP_TIMEOUT, is_busy);
+        Chooser(waited.unwrap_or_else(PoisonError::into_inner).0)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Pool> {
+        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Chooser<'_> {
+    /// Creates a file system with the minor number `all[index]`, or with any if that one is missing or
+    /// taken. The others in `all` stay available.
+    pub(crate) fn create<E: From<OsError>>(
+        &mut self,
+        all: &[u32],
+        index: usize,
+        create: impl Fn() -> Result<OwnedFd, E>,
+    ) -> Result<OwnedFd, E> {
+        let Some(wanted) = all.get(index) else { return create() };
+        let mut deadline = None;
+
+        loop {
+            self.0.occupy(all).context("occupy device numbers")?;
+            if self.0.held.remove(wanted).is_some() {
+                deadline.get_or_insert_with(|| Instant::now() + RELEASE_TIMEOUT);
+                let mount = create()?;
+                if minor_of(&mount).context("stat a new file system")? == *wanted {
+                    return Ok(mount);
+                }
+            }
+
+            if deadline.is_none_or(|deadline| Instant::now() > deadline) {
+                return create();
+            }
+            std::thread::sleep(RETRY_DELAY);
+        }
+    }
+}
+
+impl Drop for Chooser<'_> {
+    fn drop(&mut self) {
+        if self.0.reserved.is_some() {
+            // After a failure, the next choice tries again.
+            let _occupied = self.0.occupy(&[]);
+        } else {
+            self.0.held.clear();
+            self.0.below.clear();
+        }
+    }
+}
+
+impl Drop for SetupGuard<'_> {
+    fn drop(&mut self) {
+        self.0.lock().setups -= 1;
+        self.0.setup_ended.notify_all();
+    }
+}
+
+impl Pool {
+    /// Occupies all free numbers up to the last reserved one, or else up to the highest in `wanted`.
+    fn occupy(&mut self, wanted: &[u32]) -> io::Result<()> {
+        let span = || Some(*wanted.iter().min()?..=*wanted.iter().max()?);
+        let Some(range) = self.reserved.clone().or_else(span) else { return Ok(()) };
+
+        let mut batch = Vec::new();
+        loop {
+            let reached = self.keep(placeholder()?, &range)?;
+            if reached < *range.start() {
+                self.below.append(&mut batch);
+            }
+            for earlier in batch {
+                self.keep(earlier, &range)?;
+            }
+            if reached >= *range.end() {
+                return Ok(());
+            }
+
+            let count = if reached < *range.start() { BATCH } else { 0 };
+            batch = (0..count).map(|_| placeholder()).collect::<io::Result<_>>()?;
+        }
+    }
+
+    /// Finds out a placeholder's number, and keeps the placeholder unless that is beyond `range`.
+    fn keep(&mut self, placeholder: OwnedFd, range: &RangeInclusive<u32>) -> io::Result<u32> {
+        let number =
+            minor_of(fsmount(&placeholder, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?)?;
+        if number <= *range.end() {
+            self.held.insert(number, placeholder);
+        }
+        Ok(number)
+    }
+}
+
+/// Creates an unmounted file system, which has the lowest free number until it is closed.
+fn placeholder() -> io::Result<OwnedFd> {
+    let context = fsopen("ramfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_create(&context)?;
+    Ok(context)
+}
+
+fn minor_of(mount: impl AsFd) -> io::Result<u32> {
+    Ok(minor(fstat(mount)?.st_dev))
+}

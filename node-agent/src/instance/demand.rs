@@ -1,0 +1,17 @@
+//! What a task needs from the node that it migrates to, or that restores its checkpoint.
+
+use agent_core::identity::FileIdentity;
+use container_checkpoint::preflight::TargetRequirements;
+use serde::{Deserialize, Serialize};
+
+/// A task's requirements, sent from migration source to target: what its processes need, the usage that
+/// counts against the target's limits, and the numbers that its files must keep.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct TaskDemand {
+    #[serde(flatten)]
+    pub(crate) needs: TargetRequirements,
+    /// The usage of the largest writable layer among the task's containers.
+    pub(crate) written_bytes: u64,
+    pub(crate) identity: FileIdentity,
+}

@@ -1,0 +1,79 @@
+//! Maps the device numbers that the cluster gives to tasks onto this machine's.
+
+use super::Machine;
+use super::node_info::read;
+use anyhow::{Context as _, Result, ensure};
+use container_volume::CHOSEN_MINORS;
+use dray_model::devices::{DEVICE_NUMBERS, DeviceRange};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::ops::RangeInclusive;
+
+/// The anonymous minor numbers of containers' roots and tmpfs mounts. Those below are left to what the
+/// machine mounts before the agent starts.
+pub(crate) const ANONYMOUS_MINORS: RangeInclusive<u32> = 1024..=1024 + DEVICE_NUMBERS - 1;
+
+/// Nodes on one kernel can't all reserve the same numbers, so they count up to a number at each start.
+/// They use this many, from this one: high enough to be free again for a checkpoint's restore.
+const SHARED_KERNEL_MINORS: u32 = 384;
+/// On a shared kernel, an overlay's layers take the numbers after its own.
+const SHARED_KERNEL_STRIDE: u32 = 8;
+
+/// The loop devices that go with each of the cluster's numbers, for a task's volumes.
+const VOLUMES_PER_TASK: u32 = 128;
+
+/// The reserved numbers take a descriptor each, and the agent needs as many for its other work.
+const OPEN_FILES_MIN: u64 = 2 * *ANONYMOUS_MINORS.end() as u64;
+
+impl Machine {
+    /// Starts to reserve the cluster's device numbers. Containers that start meanwhile wait for that.
+    pub(super) fn reserve_devices(&self) -> Result<()> {
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
+            .context("failed to raise the open file limit")?;
+        if self.config.shares_kernel() {
+            return Ok(());
+        }
+
+        ensure!(
+            maximum.is_none_or(|files| files >= OPEN_FILES_MIN),
+            "the agent must be able to open {OPEN_FILES_MIN} files: raise its LimitNOFILE"
+        );
+        let machine = self.clone();
+        std::thread::spawn(move || {
+            if let Err(error) = machine.runtime.device_numbers().reserve(ANONYMOUS_MINORS) {
+                tracing::error!("failed to reserve device numbers, so tasks can't migrate here: {error}");
+            }
+        });
+        Ok(())
+    }
+
+    /// Returns the minor numbers with which a container's root and tmpfs mounts start.
+    pub(crate) fn anonymous_minors(&self, devices: DeviceRange) -> Vec<u32> {
+        if self.config.shares_kernel() {
+            let minor = |number| SHARED_KERNEL_MINORS + number * SHARED_KERNEL_STRIDE % SHARED_KERNEL_MINORS;
+            devices.numbers().map(minor).collect()
+        } else {
+            devices.numbers().map(|number| ANONYMOUS_MINORS.start() + number).collect()
+        }
+    }
+
+    /// Returns the minor number of the loop device with which a task's volume starts.
+    pub(crate) fn loop_minor(&self, devices: DeviceRange, volume_index: u32) -> u32 {
+        if self.config.shares_kernel() {
+            return any_loop_minor();
+        }
+        CHOSEN_MINORS.start
+            + devices.first % DEVICE_NUMBERS * VOLUMES_PER_TASK
+            + volume_index % VOLUMES_PER_TASK
+    }
+}
+
+/// Returns a minor number that the cluster gives to no volume, and that is most likely free everywhere.
+pub(crate) fn any_loop_minor() -> u32 {
+    rand::random_range(CHOSEN_MINORS.start + DEVICE_NUMBERS * VOLUMES_PER_TASK..CHOSEN_MINORS.end)
+}
+
+/// Identifies the running kernel, which several nodes may share.
+pub(crate) fn kernel_id() -> Result<String> {
+    Ok(read("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
+}

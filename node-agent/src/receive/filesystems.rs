@@ -1,0 +1,305 @@
+//! Creates an incoming task's file systems before its data arrives, with the device numbers that they
+//! have on the source, and completes them for the restore.
+
+use super::unpack::{ArchiveDestination, IncomingTask, open_tree, open_volume};
+use crate::instance::{InstanceContainer, archive_of, attach_volume, dump_dir, list_containers, volumes};
+use crate::machine::{ANONYMOUS_MINORS, Machine, any_loop_minor, kernel_id};
+use crate::transfer::Archive;
+use agent_core::identity::{ContainerIdentity, FileIdentity, Renumbering, SourceMounts};
+use anyhow::{Context as _, Result, ensure};
+use container_checkpoint::manifest::DumpManifest;
+use container_checkpoint::pages::{MEMFDS_MAX, MemfdKind, SealedStore};
+use container_image::ImageFiles;
+use container_runtime::Bundle;
+use container_volume::{CHOSEN_MINORS, LoopDevice};
+use dray_linux::inodes::{create_unnamed, skip_reserved_inodes};
+use dray_linux::mount::link_across_mounts;
+use dray_model::ids::InstanceId;
+use parking_lot::Mutex;
+use rustix::fs::{minor, stat};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// The major number of loop devices (the kernel's devices.txt).
+const LOOP_MAJOR: u32 = 7;
+
+/// Number of [`SpareFiles`] on each file system. A task may replace its deleted files during pre-copy.
+const SPARE_FILES: usize = 2 * MEMFDS_MAX;
+
+/// An incoming task's mounted roots and tmpfs mounts, and the loop devices of its volumes.
+#[derive(Debug, Default)]
+pub(super) struct IncomingFilesystems {
+    /// Where each archive is written, kept from one pre-copy round to the next.
+    pub(super) destinations: BTreeMap<Archive, ArchiveDestination>,
+    pub(super) spares: SpareFiles,
+    /// Why the device numbers differ from the source's, if they do.
+    pub(super) renumbering: Option<Renumbering>,
+    containers: Vec<(InstanceContainer, Bundle)>,
+    loop_devices: BTreeMap<String, LoopDevice>,
+    /// Whether these are the source's own mounts.
+    is_taken_over: bool,
+}
+
+/// Unnamed files for the task's large deleted files, by container and mount point. They are created
+/// first, so that they take no inode number that a named file needs.
+#[derive(Debug, Clone, Default)]
+pub(super) struct SpareFiles(Arc<Mutex<BTreeMap<MountKey, Spares>>>);
+
+type MountKey = (u32, PathBuf);
+
+#[derive(Debug)]
+enum Spares {
+    Ready(Vec<OwnedFd>),
+    /// On mounts that were taken over, any number will do.
+    CreatedIn(PathBuf),
+}
+
+/// Returns a migrating task's mounts if this node takes them over, instead of copying its files.
+pub(crate) fn mounts_to_take<'a>(
+    machine: &Machine,
+    identity: &'a FileIdentity,
+) -> Result<Option<&'a SourceMounts>> {
+    let can_take = machine.config.hand_over_mounts && identity.kernel == kernel_id()?;
+    Ok(if can_take { identity.mounts.as_ref() } else { None })
+}
+
+/// Returns why a migrating task can't have its device numbers on this node, if it can't.
+pub(crate) fn why_devices_change(machine: &Machine, identity: &FileIdentity) -> Result<Option<Renumbering>> {
+    if identity.kernel == kernel_id()? {
+        return Ok(Some(Renumbering::SharedKernel));
+    }
+    find_taken_device(machine, identity)
+}
+
+/// Finds a device number of a task that is taken on this node, or that no node gives to a task.
+pub(super) fn find_taken_device(machine: &Machine, identity: &FileIdentity) -> Result<Option<Renumbering>> {
+    let is_taken = |minor: &&u32| !CHOSEN_MINORS.contains(minor) || LoopDevice::is_taken(**minor);
+    if let Some(&minor) = identity.volumes.values().find(is_taken) {
+        return Ok(Some(Renumbering::Taken { major: LOOP_MAJOR, minor }));
+    }
+
+    let minors: Vec<u32> = identity.containers.values().flat_map(ContainerIdentity::minors).collect();
+    let taken = match minors.iter().find(|minor| *minor > ANONYMOUS_MINORS.end()) {
+        Some(minor) => Some(*minor),
+        None => {
+            machine.runtime.device_numbers().find_taken(&minors).context("failed to probe device numbers")?
+        }
+    };
+    Ok(taken.map(|minor| Renumbering::Taken { major: 0, minor }))
+}
+
+impl IncomingFilesystems {
+    /// Creates the empty file systems. With a `renumbering`, they get the device numbers of a new task.
+    /// Otherwise a number that has been taken at the last moment shows in [`Self::renumbering`].
+    pub(super) fn create(
+        machine: &Machine,
+        task: &IncomingTask,
+        renumbering: Option<Renumbering>,
+    ) -> Result<Self> {
+        let mut new = IncomingFilesystems { renumbering, ..IncomingFilesystems::default() };
+
+        for member in list_containers(machine, &task.id)? {
+            if let Some(identity) = task.identity.containers.get(&member.number) {
+                let bundle =
+                    new.mount(machine, &member, identity).map_err(|error| member.error_context(error))?;
+                new.open_trees(machine, task, &member, &bundle)?;
+                new.containers.push((member, bundle));
+            }
+        }
+
+        for volume in &task.volumes {
+            new.add_volume(machine, task, &volume.name)
+                .with_context(|| format!("failed to prepare volume {}", volume.name))?;
+        }
+        Ok(new)
+    }
+
+    /// Takes over the file systems of a source on this kernel. No files follow.
+    pub(super) fn take_over(machine: &Machine, id: &InstanceId, mounts: &SourceMounts) -> Result<Self> {
+        let mut new = IncomingFilesystems { is_taken_over: true, ..IncomingFilesystems::default() };
+
+        for member in list_containers(machine, id)? {
+            let Some(dir) = mounts.containers.get(&member.number) else { continue };
+            let bundle = machine.bundle(&member)?;
+            machine.runtime.take_over_filesystems(&bundle, mounts.owner, dir)?;
+
+            for own in bundle.filesystems() {
+                new.spares.0.lock().insert((member.number, own.destination), Spares::CreatedIn(own.files));
+            }
+            new.containers.push((member, bundle));
+        }
+
+        for (name, local) in volumes(machine, id)? {
+            let image =
+                mounts.volumes.get(&name).with_context(|| format!("the source has no volume {name}"))?;
+            link_across_mounts(image, &local.incoming_image())
+                .with_context(|| format!("failed to link volume {name}"))?;
+            // This finds the source's device.
+            new.loop_devices.insert(name, attach_volume(&local.incoming_image(), any_loop_minor())?);
+        }
+        Ok(new)
+    }
+
+    /// Ends the transfer of the trees. Their checksums can be compared afterwards.
+    pub(super) fn finish_trees(&mut self) -> Result<()> {
+        for destination in self.destinations.values_mut() {
+            if let ArchiveDestination::Tree(tree) = destination {
+                tree.finish()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if the numbers change, and the task has taken a lock since its source inspected it.
+    pub(super) fn check_late_locks(&self, machine: &Machine, identity: &FileIdentity) -> Result<()> {
+        if self.is_taken_over {
+            return Ok(());
+        }
+
+        let with_lock = FileIdentity { sensitive_file: Some("a file".into()), ..identity.clone() };
+        let Err(refusal) = with_lock.admit(self.renumbering) else { return Ok(()) };
+
+        for (member, _) in &self.containers {
+            ensure!(DumpManifest::read(&dump_dir(machine, member))?.locks.is_empty(), refusal);
+        }
+        Ok(())
+    }
+
+    /// Readies the containers' roots, and gives the received deleted files the temporary names by which
+    /// the restore finds them.
+    pub(super) fn complete_roots(
+        &self,
+        machine: &Machine,
+        memory: &BTreeMap<u32, SealedStore>,
+    ) -> Result<()> {
+        for (member, bundle) in &self.containers {
+            for memfd in memory.get(&member.number).into_iter().flat_map(|store| &store.memfds) {
+                let MemfdKind::Deleted { mount } = &memfd.origin.kind else { continue };
+                let own = bundle.filesystems().into_iter().find(|own| own.destination == *mount);
+                memfd
+                    .link(&own.context("a deleted file is on no mount")?.files)
+                    .context("failed to link a deleted file")?;
+            }
+
+            let layer = bundle.writable_layer();
+            ensure!(
+                !layer.has_failed()? && layer.unwritten_bytes()? <= machine.limits.reserve.free_bytes()?,
+                "the task's files don't fit on the target's disk"
+            );
+            machine.runtime.complete_filesystems(bundle)?;
+        }
+        Ok(())
+    }
+
+    /// Syncs the received volumes to disk and mounts them. Data that the task fsynced on the source must
+    /// not exist only in this node's page cache.
+    pub(super) fn complete_volumes(&mut self, machine: &Machine, id: &InstanceId) -> Result<()> {
+        for destination in self.destinations.values_mut() {
+            if let ArchiveDestination::Blocks(volume) = destination {
+                volume.finish()?;
+            }
+        }
+
+        for (name, local) in volumes(machine, id)? {
+            let device =
+                self.loop_devices.get(&name).with_context(|| format!("the task has no volume {name}"))?;
+            std::fs::rename(local.incoming_image(), local.image())?;
+            local.mount_on(device).with_context(|| format!("failed to mount volume {name}"))?;
+        }
+        Ok(())
+    }
+
+    fn mount(
+        &mut self,
+        machine: &Machine,
+        member: &InstanceContainer,
+        identity: &ContainerIdentity,
+    ) -> Result<Bundle> {
+        let bundle = machine.bundle(member)?;
+        let filesystems = bundle.filesystems();
+        ensure!(
+            filesystems.len() == identity.filesystems.len(),
+            "the container has other tmpfs mounts on the source"
+        );
+        ensure!(
+            ImageFiles::new(&bundle.layers).inode_checksum()? == identity.image_inodes,
+            "the image's files have other inode numbers than on the source: restart the task instead"
+        );
+
+        let minors = if self.renumbering.is_some() {
+            bundle.device_minors.clone()
+        } else {
+            identity.minors().collect()
+        };
+        machine.runtime.mount_for_restore(&bundle, &minors)?;
+
+        for (filesystem, wanted) in filesystems.iter().zip(identity.minors()) {
+            if minor(stat(&filesystem.mount)?.st_dev) != wanted {
+                self.renumbering.get_or_insert(Renumbering::Taken { major: 0, minor: wanted });
+            }
+        }
+        Ok(bundle)
+    }
+
+    fn open_trees(
+        &mut self,
+        machine: &Machine,
+        task: &IncomingTask,
+        member: &InstanceContainer,
+        bundle: &Bundle,
+    ) -> Result<()> {
+        let identities = &task.identity.containers[&member.number].filesystems;
+
+        for (filesystem, identity) in bundle.filesystems().into_iter().zip(identities) {
+            let dir = File::open(&filesystem.files)?;
+            let spares = (0..SPARE_FILES).map(|_| create_unnamed(&dir)).collect::<Result<_, _>>()?;
+            self.spares
+                .0
+                .lock()
+                .insert((member.number, filesystem.destination.clone()), Spares::Ready(spares));
+
+            let archive = archive_of(member, &filesystem);
+            let mut tree = open_tree(machine, task, member, archive.split().1, &filesystem.files)?;
+            if identity.keeps_inodes || filesystem.is_root() {
+                tree = tree.keeping_inodes()?;
+            } else {
+                skip_reserved_inodes(&filesystem.files)?;
+            }
+            self.destinations.insert(archive, ArchiveDestination::Tree(tree));
+        }
+        Ok(())
+    }
+
+    fn add_volume(&mut self, machine: &Machine, task: &IncomingTask, name: &str) -> Result<()> {
+        let wanted = *task.identity.volumes.get(name).context("the source does not have it")?;
+        let (image, receiver) = open_volume(machine, task, name)?;
+
+        let device =
+            attach_volume(&image, if self.renumbering.is_some() { any_loop_minor() } else { wanted })?;
+        if device.minor() != wanted {
+            self.renumbering.get_or_insert(Renumbering::Taken { major: LOOP_MAJOR, minor: wanted });
+        }
+
+        self.loop_devices.insert(name.to_owned(), device);
+        self.destinations.insert(Archive::Blocks(name.to_owned()), ArchiveDestination::Blocks(receiver));
+        Ok(())
+    }
+}
+
+impl SpareFiles {
+    /// Takes a file on the file system that a container has at `mount`.
+    pub(super) fn take(&self, container: u32, mount: &Path) -> io::Result<OwnedFd> {
+        let spare = match self.0.lock().get_mut(&(container, mount.to_owned())) {
+            Some(Spares::Ready(files)) => files.pop(),
+            Some(Spares::CreatedIn(dir)) => Some(create_unnamed(File::open(dir)?)?),
+            None => None,
+        };
+        spare.ok_or_else(|| {
+            io::Error::other(format!("the task has had too many large deleted files in {mount:?}; try again"))
+        })
+    }
+}

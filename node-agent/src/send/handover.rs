@@ -1,0 +1,93 @@
+//! The source's part in handing a task's mounts over to a node on the same kernel ([`Handover`]).
+
+use crate::files::remove_file;
+use crate::instance::{InstanceContainer, active_containers, volumes, writable_dir};
+use crate::machine::Machine;
+use agent_core::identity::SourceMounts;
+use anyhow::{Context as _, Result};
+use container_checkpoint::locks::{HeldLock, LockKind, held_locks};
+use container_runtime::Handover;
+use dray_model::ids::InstanceId;
+
+/// Describes a task's mounts, if this node may hand them over.
+pub(super) fn offer(machine: &Machine, id: &InstanceId) -> Result<Option<SourceMounts>> {
+    if !machine.config.hand_over_mounts {
+        return Ok(None);
+    }
+    // The restore would break a lease by opening its file.
+    if locks(machine, id)?.iter().any(|held| held.lock.kind == LockKind::Lease) {
+        return Ok(None);
+    }
+
+    let members = active_containers(machine, id)?;
+    Ok(Some(SourceMounts {
+        owner: std::process::id(),
+        containers: members.iter().map(|member| (member.number, writable_dir(machine, member))).collect(),
+        volumes: volumes(machine, id)?.into_iter().map(|(name, local)| (name, local.image())).collect(),
+    }))
+}
+
+/// Allows the target to restore a dumped task on its mounts.
+pub(super) fn begin(machine: &Machine, id: &InstanceId) -> Result<()> {
+    for member in active_containers(machine, id)? {
+        let handover = of_container(machine, &member)?.context("the container has exited")?;
+        handover.begin().context("failed to hand the container's mounts over")?;
+    }
+    Ok(())
+}
+
+/// Takes a frozen task's files back, if they have been handed over.
+pub(super) fn roll_back(machine: &Machine, id: &InstanceId) -> Result<()> {
+    for handover in begun(machine, id)? {
+        handover.roll_back().context("failed to take the container's files back from the target")?;
+    }
+    Ok(())
+}
+
+/// Cleans up after a task that will never run here again. Returns whether its mounts were handed over.
+pub(super) fn abandon(machine: &Machine, id: &InstanceId) -> Result<bool> {
+    let handovers = begun(machine, id)?;
+    for handover in &handovers {
+        handover.remove_parked_sockets()?;
+    }
+    Ok(!handovers.is_empty())
+}
+
+/// Whether the task's copy is waiting for a lock that the task holds.
+pub(super) fn holds_locks(machine: &Machine, id: &InstanceId) -> Result<bool> {
+    Ok(!locks(machine, id)?.is_empty())
+}
+
+/// Kills the task, which releases its locks, and tells the target.
+pub(super) fn release_locks(machine: &Machine, id: &InstanceId) -> Result<()> {
+    for member in active_containers(machine, id)? {
+        machine.cgroup(&member).kill_all()?;
+        remove_file(&Handover::permit(&writable_dir(machine, &member)))?;
+    }
+    Ok(())
+}
+
+fn begun(machine: &Machine, id: &InstanceId) -> Result<Vec<Handover>> {
+    let mut handovers = Vec::new();
+    for member in active_containers(machine, id)? {
+        if Handover::permit(&writable_dir(machine, &member)).exists() {
+            handovers.extend(of_container(machine, &member)?);
+        }
+    }
+    Ok(handovers)
+}
+
+/// Returns `None` if the container has exited.
+fn of_container(machine: &Machine, member: &InstanceContainer) -> Result<Option<Handover>> {
+    let state = machine.last_state(member)?.filter(|state| state.exit.is_none());
+    let Some(init) = state.and_then(|state| state.init) else { return Ok(None) };
+    Ok(Some(Handover { bundle: machine.bundle(member)?, init: init.pid }))
+}
+
+fn locks(machine: &Machine, id: &InstanceId) -> Result<Vec<HeldLock>> {
+    let mut all = Vec::new();
+    for member in active_containers(machine, id)? {
+        all.extend(held_locks(&machine.freezer(&member)?)?);
+    }
+    Ok(all)
+}

@@ -1,0 +1,104 @@
+//! Finds the device and inode numbers that a task's files must keep.
+
+use crate::instance::{InstanceContainer, volumes};
+use crate::machine::{Machine, kernel_id};
+use agent_core::identity::{ContainerIdentity, FileIdentity, FilesystemIdentity};
+use anyhow::{Context as _, Result, ensure};
+use container_checkpoint::files::{TMPFS_INODE_MAX, TreeSender};
+use container_checkpoint::preflight::find_sensitive_file;
+use container_image::ImageFiles;
+use container_runtime::Filesystem;
+use dray_model::ids::InstanceId;
+use rustix::fs::{minor, stat};
+
+/// A task's own file systems on this node.
+#[derive(Debug, Clone, Default)]
+pub(super) struct TaskFiles {
+    pub(super) identity: FileIdentity,
+    pub(super) trees: Vec<TaskTree>,
+    /// The `st_dev` of the file systems whose files keep their inode numbers.
+    pub(super) stable_devices: Vec<u64>,
+    /// The memory that the files in tmpfs mounts take.
+    pub(super) tmpfs_bytes: u64,
+    /// The usage of the largest writable layer.
+    pub(super) written_bytes: u64,
+}
+
+/// A root or tmpfs, which is copied file by file.
+#[derive(Debug, Clone)]
+pub(super) struct TaskTree {
+    pub(super) member: InstanceContainer,
+    pub(super) filesystem: Filesystem,
+    pub(super) keeps_inodes: bool,
+    device: u64,
+}
+
+impl TaskFiles {
+    /// Inspects the volumes of a task, and the file systems of its running containers.
+    pub(super) fn inspect(
+        machine: &Machine,
+        id: &InstanceId,
+        members: &[&InstanceContainer],
+    ) -> Result<Self> {
+        let mut files = TaskFiles::default();
+        files.identity.kernel = kernel_id()?;
+        files.identity.mounts = super::handover::offer(machine, id)?;
+
+        for (name, local) in volumes(machine, id)?.into_iter().filter(|(_, local)| local.is_mounted()) {
+            let device = stat(local.mount_point())?.st_dev;
+            files.identity.volumes.insert(name, minor(device));
+            files.stable_devices.push(device);
+        }
+
+        let mut pids = Vec::new();
+        for member in members {
+            files.add_container(machine, member).map_err(|error| member.error_context(error))?;
+            pids.extend(machine.freezer(*member)?.pids()?);
+        }
+
+        let mut devices = files.stable_devices.clone();
+        devices.extend(files.trees.iter().map(|tree| tree.device));
+        let sensitive =
+            find_sensitive_file(&pids, &devices).context("failed to inspect the task's open files")?;
+        files.identity.sensitive_file = sensitive.map(|path| format!("{path:?}"));
+        Ok(files)
+    }
+
+    fn add_container(&mut self, machine: &Machine, member: &InstanceContainer) -> Result<()> {
+        let bundle = machine.bundle(member)?;
+        let layer = bundle.writable_layer();
+        ensure!(
+            !layer.has_failed()?,
+            "writes outside the task's volumes were lost: the node's disk was full or has failed"
+        );
+        self.written_bytes = self.written_bytes.max(layer.used_bytes()?);
+
+        let image_inodes =
+            ImageFiles::new(&bundle.layers).inode_checksum().context("failed to read the image's layers")?;
+        let mut identity = ContainerIdentity { image_inodes, filesystems: Vec::new() };
+
+        for filesystem in bundle.filesystems() {
+            let device = stat(&filesystem.mount)?.st_dev;
+            let keeps_inodes = filesystem.is_root() || self.add_tmpfs(&filesystem)?;
+            if keeps_inodes {
+                self.stable_devices.push(device);
+            }
+
+            identity.filesystems.push(FilesystemIdentity { minor: minor(device), keeps_inodes });
+            self.trees.push(TaskTree { member: member.clone(), filesystem, keeps_inodes, device });
+        }
+
+        self.identity.containers.insert(member.number, identity);
+        Ok(())
+    }
+
+    /// Measures a tmpfs, and returns whether a target can count up to its inode numbers.
+    fn add_tmpfs(&mut self, tmpfs: &Filesystem) -> Result<bool> {
+        let pending = TreeSender::open(&tmpfs.files)?.keeping_inodes().pending();
+        let pending = pending.with_context(|| format!("failed to scan {}", tmpfs.destination.display()))?;
+        self.tmpfs_bytes = self.tmpfs_bytes.saturating_add(pending.send_bytes);
+
+        // The task goes on creating files during the migration.
+        Ok(pending.new_inodes <= TMPFS_INODE_MAX / 2)
+    }
+}
