@@ -43,7 +43,6 @@ use checkpoint_criu::session::{
 use checkpoint_fixups::cgroups::{self, CgroupTree};
 use checkpoint_fixups::locks::{HeldLock, held_locks};
 use checkpoint_fixups::loopback::LoopbackBlock;
-use checkpoint_fixups::sqlite::Databases;
 use checkpoint_inspect::manifest::{DumpManifest, SHARED_PIDS_KEY, mount_key};
 use checkpoint_inspect::preflight::inspect_seized;
 use checkpoint_inspect::verify::{EarlyInspection, PendingSnapshot};
@@ -233,13 +232,11 @@ fn request(spec: &DumpSpec, watched: Vec<String>, images: i32, logs: i32) -> Cri
 }
 
 const CREATE_STUB: &str = "create /proc in the init process's root directory";
-const FIND_DATABASES: &str = "find the container's SQLite connections";
 
 /// The state that CRIU doesn't preserve, and that is recorded while it dumps.
 #[derive(Default)]
 struct FixupInputs {
     locks: Vec<HeldLock>,
-    databases: Databases,
     cgroups: CgroupTree,
 }
 
@@ -247,7 +244,6 @@ impl FixupInputs {
     fn record(freezer: &Freezer) -> io::Result<Self> {
         Ok(Self {
             locks: held_locks(freezer).map_err(io::Error::other)?,
-            databases: Databases::find(freezer).context(FIND_DATABASES).map_err(io::Error::other)?,
             cgroups: CgroupTree::record(freezer)
                 .context("read the container's cgroups")
                 .map_err(io::Error::other)?,
@@ -384,10 +380,9 @@ impl<'a> DumpRun<'a> {
         }
         let fixups =
             self.fixups.take().map(BackgroundJob::join).transpose().map_err(|error| refusal(&error))?;
-        let FixupInputs { locks, databases, cgroups } = fixups.unwrap_or_default();
+        let FixupInputs { locks, cgroups } = fixups.unwrap_or_default();
         let mut manifest = DumpManifest::new(self.spec.stdio, self.spec.mounts.iter().cloned(), locks);
         manifest.cgroups = cgroups;
-        manifest.databases = databases.finish().context(FIND_DATABASES).map_err(|error| refusal(&error))?;
         manifest.terminals =
             terminals::record(&self.spec.freezer, &self.spec.images).map_err(|error| refusal(&error))?;
         manifest.write(&self.spec.images).map_err(|error| refusal(&error))?;

@@ -246,7 +246,6 @@ impl PreparedRestore {
             terminals: manifest.terminals,
             zombies: checkpoint_criu::zombies::exit_statuses(&self.spec.images)?,
             added_restrictions,
-            databases: manifest.databases,
             cgroups: manifest.cgroups,
         };
         let mut run =

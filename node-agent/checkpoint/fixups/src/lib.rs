@@ -1,12 +1,11 @@
-//! Preserves what CRIU would lose: file locks, terminals, loopback connections, file watches, a container's own
-//! cgroups, and SQLite's view of its files.
+//! Preserves what CRIU would lose: file locks, terminals, loopback connections, file watches, exit statuses,
+//! and a container's own cgroups.
 
 pub mod cgroups;
 pub mod chroot;
 pub mod locks;
 pub mod loopback;
 pub mod sockets;
-pub mod sqlite;
 pub mod terminals;
 pub mod tracer;
 mod vdso;

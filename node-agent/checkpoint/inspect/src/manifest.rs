@@ -9,7 +9,6 @@ use thiserror::Error;
 
 use checkpoint_fixups::cgroups::CgroupTree;
 use checkpoint_fixups::locks::HeldLock;
-use checkpoint_fixups::sqlite::CachedFileId;
 use checkpoint_fixups::terminals::Terminal;
 use dray_linux::error::{OsContext, OsError};
 
@@ -49,9 +48,6 @@ pub struct DumpManifest {
     /// The file locks that the container's processes held.
     pub locks: Vec<HeldLock>,
     pub terminals: Vec<Terminal>,
-    /// Where SQLite remembers the device and inode numbers of its databases.
-    #[serde(default)]
-    pub databases: Vec<CachedFileId>,
     #[serde(default)]
     pub cgroups: CgroupTree,
 }
@@ -80,7 +76,6 @@ impl DumpManifest {
             mounts: mounts.into_iter().collect(),
             locks,
             terminals: Vec::new(),
-            databases: Vec::new(),
             cgroups: CgroupTree::default(),
         }
     }

@@ -28,10 +28,10 @@ mod shared_locks;
 mod target;
 pub mod zombies;
 
-use checkpoint_fixups::{cgroups, chroot, sqlite, terminals, vfork};
+use checkpoint_fixups::{cgroups, chroot, terminals, vfork};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{io, thread};
 
 use thiserror::Error;
@@ -56,9 +56,6 @@ pub use target::{TargetCapacity, TargetRequirements, free_bytes};
 const SCAN_COUNT: u32 = 4;
 /// Delay between consecutive scans of a container for migration blockers.
 const SCAN_INTERVAL: Duration = Duration::from_millis(20);
-
-/// How long a scan searches all processes for their SQLite connections.
-const DATABASE_SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An error that prevented a container from being inspected.
 #[derive(Debug, Error)]
@@ -234,19 +231,11 @@ fn gather(init: i32, freezer: &Freezer, sockets: SocketAccess<'_>) -> Result<Con
 }
 
 /// Collects the expensive information about a container that [`quick_inspect`] skips: file locks, memory
-/// usage, SQLite databases and pending connections.
+/// usage and pending connections.
 fn add_slow_facts(facts: &mut ContainerFacts) -> io::Result<()> {
     let init = facts.init.pid;
     facts.locks = facts::locks()?;
     facts.processes.iter_mut().for_each(|process| process.memory = facts::memory(process.pid));
-    let deadline = Instant::now() + DATABASE_SEARCH_TIMEOUT;
-    for process in &mut facts.processes {
-        // The search fails if the process exits. A futile one is slow, so the first is enough.
-        process.unknown_database = sqlite::unrecognized(process.pid, deadline).unwrap_or_default();
-        if process.unknown_database.is_some() {
-            break;
-        }
-    }
     facts.half_open = diag::half_open_ports(init)?;
     let handshakes = diag::pending_sockets(init)?;
     facts.closed_peer_inodes = handshakes.closed_peer_inodes;

@@ -14,7 +14,6 @@ use checkpoint_criu::session::{CriuEvent, CriuNotification, CriuSessionError, Ho
 use checkpoint_criu::{FastCgroupAttach, SharedNamespaces, refusal};
 use checkpoint_fixups::cgroups::CgroupTree;
 use checkpoint_fixups::locks::{self, HeldLock};
-use checkpoint_fixups::sqlite::{self, CachedFileId};
 use checkpoint_fixups::terminals::Terminal;
 use checkpoint_fixups::tracer::RestoreTracer;
 use checkpoint_inspect::spec::RestoreSpec;
@@ -28,7 +27,6 @@ use dray_linux::error::OsContext;
 pub(super) struct RestoreInputs {
     /// The file locks that the container's processes held when they were dumped.
     pub(super) locks: Vec<HeldLock>,
-    pub(super) databases: Vec<CachedFileId>,
     pub(super) cgroups: CgroupTree,
     pub(super) seals: super::memfds::PendingSeals,
     pub(super) terminals: Vec<Terminal>,
@@ -147,10 +145,7 @@ impl<'a> RestoreRun<'a> {
                 (self.hook)(notification).and_then(|()| self.freeze()).inspect_err(|_| self.kill_with_criu())
             }
             CriuEvent::PostResume => {
-                let result = self
-                    .verify()
-                    .and_then(|()| self.update_databases())
-                    .and_then(|()| (self.hook)(notification));
+                let result = self.verify().and_then(|()| (self.hook)(notification));
                 let held = self.lap();
                 self.phases.held += held;
                 result.and_then(|()| self.release())
@@ -190,12 +185,6 @@ impl<'a> RestoreRun<'a> {
         expected
             .verify(self.spec, &self.inputs.added_restrictions)
             .map_err(|error| refusal(self.verify_error.insert(error)))
-    }
-
-    /// Changes the container's memory, so it follows the comparison with the source's.
-    fn update_databases(&self) -> HookResult {
-        let updated = sqlite::update(&self.inputs.databases, &self.freezer()?);
-        updated.context("tell SQLite the new numbers of its files").map_err(|error| refusal(&error))
     }
 
     fn release(&mut self) -> HookResult {

@@ -117,25 +117,13 @@ def closed_sender():
     kept.append(receiver)
 
 
-def database():
-    """Open for writing in a process without SQLite."""
-    database = sqlite3.connect(path := "/tmp/rows.db")
-    database.execute("create table rows(number)"), database.close()
-    os.posix_spawn("/bin/sleep", ["sleep", "9999"], {}, file_actions=[(os.POSIX_SPAWN_OPEN, 9, path, os.O_RDWR, 0)])
-
-
 def databases():
     """SQLite keeps writing, and a connection from after a migration still waits for one from before it."""
     connect = lambda path: sqlite3.connect(path, timeout=0, isolation_level=None)
     old = {path: connect(path) for path in ("/tmp/journal.db", "/tmp/wal.db", "/dev/shm/wal.db", "/data/journal.db", "/data/wal.db")}
     for path, database in old.items():
         database.executescript(f"pragma synchronous = off; pragma journal_mode = {'wal' if 'wal' in path else 'delete'}; create table rows(number)")
-    # The same numbers as the application's own data, which must stay.
-    numbers = [list(os.stat(path)[1:3][::-1]) for path in old]
-    copies, empty = [(ctypes.c_uint64 * 2)(*pair) for pair in numbers], connect("/tmp/empty.db")
-    # A database that bypasses the built-in VFS, like Chromium's caches, is no blocker.
-    connect("/tmp/raw.db").execute("create table rows(number)").connection.close()
-    kept.append(open("/tmp/raw.db", "r+b"))
+    empty = connect("/tmp/empty.db")
     for count in itertools.count():
         for path, database in old.items():
             database.execute("begin immediate").execute("insert into rows values (?)", [count])
@@ -150,7 +138,6 @@ def databases():
             new.close()
         if os.path.exists("/tmp/fill"):
             empty.execute("create table if not exists rows(number)").execute("insert into rows values (1)")
-        assert [list(copy) for copy in copies] == numbers
         yield
 
 

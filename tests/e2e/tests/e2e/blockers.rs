@@ -295,12 +295,11 @@ fn spawn_exec(cluster: &Cluster, task: &str) -> Result<Child> {
 }
 
 /// Functions in `blockers.py`, each with the blocker that the dry run must report.
-const BLOCKERS: [(&str, &str); 14] = [
+const BLOCKERS: [(&str, &str); 13] = [
     ("no_files", "its limit of 0 open files"),
     ("long_silence", "an idle client on port 7070"),
     ("tracer", "traced by process 1 (python3) in the same container"),
     ("closed_sender", "a local TCP peer that has closed"),
-    ("database", "the SQLite database /tmp/rows.db open outside a volume"),
     ("packet_pipe", "a pipe created with O_DIRECT"),
     ("mapped_socket", "has a TCP socket mapped"),
     ("shared_memory", "shares its address space"),

@@ -263,7 +263,7 @@ fn failed_step_on_either_side_rolls_back() -> Result<()> {
     })
 }
 
-/// Script that holds a database open for writing, without an SQLite that Dray knows.
+/// Script that holds a database open, whose device number a copy on this kernel would change.
 const UNDUMPABLE_SCRIPT: &str = "printf 'SQLite format 3' | dd of=/tmp/db conv=sync 2>/dev/null; exec 3<>/tmp/db; \
     trap 'exit 0' TERM; n=0; while true; do n=$((n+1)); echo count $n; sleep 0.1; done";
 
@@ -279,7 +279,7 @@ fn undumpable_task_aborts_with_reason() -> Result<()> {
         let migration = cluster.wait_for_migration(&cluster.migrate("held-0", &target)?)?;
         expect_phase(&migration, "aborted")?;
         ensure!(
-            migration.failure.contains("the SQLite database /tmp/db"),
+            migration.failure.contains(r#""/tmp/db" with a lock or as a database"#),
             "{:?} doesn't name the file",
             migration.failure
         );

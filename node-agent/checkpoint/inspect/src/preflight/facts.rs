@@ -83,8 +83,6 @@ pub(super) struct ProcessFacts {
     pub(super) mapping_count: u64,
     pub(super) memory: MemoryUsage,
     pub(super) huge_bytes: u64,
-    /// An open SQLite database that a migration would break.
-    pub(super) unknown_database: Option<PathBuf>,
     /// Inodes of the process's namespaces, keyed by namespace type.
     pub(super) namespaces: BTreeMap<String, u64>,
     pub(super) descriptors: Vec<Descriptor>,
@@ -170,7 +168,6 @@ pub(super) fn process(
         mapping_count: maps.lines().count() as u64,
         memory: MemoryUsage::default(),
         huge_bytes: kibibytes(&status, "HugetlbPages:"),
-        unknown_database: None,
         namespaces: namespaces(&base)?,
         descriptors: descriptors(pid, &base, sockets, budget)?,
         mappings: mappings(&maps, &base, budget)?,

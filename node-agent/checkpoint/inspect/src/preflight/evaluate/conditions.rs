@@ -18,7 +18,6 @@ pub(super) fn conditions(process: &ProcessFacts, facts: &ContainerFacts) -> Vec<
         facts.sharing.contains(&process.pid).then_some(ProcessCondition::SharedMemory),
         process.has_many_signals.then_some(ProcessCondition::QueuedSignals(QUEUED_SIGNALS_MAX)),
         no_descriptors(process),
-        process.unknown_database.clone().map(ProcessCondition::Database),
     ];
     let of_descriptors = process.descriptors.iter().flat_map(|fd| {
         [

@@ -19,7 +19,6 @@ fn sample(pid: i32) -> ProcessFacts {
         mapping_count: 0,
         memory: MemoryUsage::default(),
         huge_bytes: 0,
-        unknown_database: None,
         namespaces: BTreeMap::from([("net".into(), 1), ("user".into(), 2)]),
         descriptors: Vec::new(),
         mappings: Vec::new(),

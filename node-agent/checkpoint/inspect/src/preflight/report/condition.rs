@@ -49,12 +49,6 @@ pub enum ProcessCondition {
         "has an inotify watch on the deleted file {0}: have the application close the file or remove the watch"
     )]
     DeletedWatch(PathBuf),
-    /// The process has this SQLite database open on a file system whose inode numbers change during a
-    /// migration, and there is no known way to tell it.
-    #[error(
-        "has the SQLite database {0} open outside a volume, but not through a 64-bit SQLite library that Dray can tell its new inode number: store the database on a volume"
-    )]
-    Database(PathBuf),
     /// A client has connected to this port without sending data, and the listener's `TCP_DEFER_ACCEPT` period
     /// is too long to wait out.
     #[error(
