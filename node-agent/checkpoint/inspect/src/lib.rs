@@ -1,6 +1,7 @@
 //! Checks around a migration: preflight checks of the running container, validation of the CRIU images, and
 //! verification of the restored processes.
 
+mod directory;
 pub mod manifest;
 pub mod preflight;
 mod proc;

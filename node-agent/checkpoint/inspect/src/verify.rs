@@ -16,6 +16,7 @@
 mod confinement;
 mod container;
 mod contents;
+mod directories;
 mod fifos;
 mod inspect;
 mod ipc;
@@ -170,6 +171,7 @@ impl SnapshotLoader {
         if verify != VerifyMode::WithoutCarrying {
             socket_files::restore_paths(&expected, &container).map_err(VerifyError::Reapply)?;
             fifos::reopen(&expected, &container);
+            directories::restore(&expected, &container).map_err(VerifyError::Reapply)?;
             tmpfiles::restore(&expected, &container).map_err(VerifyError::Reapply)?;
             semaphores::restore(&expected, &container).map_err(VerifyError::Reapply)?;
             reapply::restore_personalities(&expected, &container).map_err(VerifyError::Reapply)?;

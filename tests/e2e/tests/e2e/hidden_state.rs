@@ -139,6 +139,14 @@ fn tmpfiles_can_still_be_linked() -> Result<()> {
 }
 
 #[test]
+fn directories_skip_and_repeat_no_entry() -> Result<()> {
+    with_script("readdir", include_str!("hidden_state/directories.py"), |cluster| {
+        expect_blocker(cluster, "is in the middle of reading")?;
+        migrate_twice(cluster)
+    })
+}
+
+#[test]
 fn tcp_md5_keys_block() -> Result<()> {
     const SCRIPT: &str = "
 with socket.create_server(('127.0.0.1', 1790)) as listener:

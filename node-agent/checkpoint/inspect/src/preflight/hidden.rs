@@ -1,4 +1,4 @@
-//! Finds blockers that only the kernel's own structs show.
+//! Finds blockers that `/proc` doesn't show.
 
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -59,6 +59,9 @@ pub(super) fn blockers(process: &ProcessFacts) -> Vec<Blocker> {
         }
         if descriptor.link.starts_with("socket:") && leader.has_tcp_keys(descriptor.fd).unwrap_or(false) {
             conditions.push(ProcessCondition::TcpKeys(descriptor.fd));
+        }
+        if descriptor.is_partly_read {
+            conditions.push(ProcessCondition::PartlyRead(descriptor.link.clone()));
         }
         if is_irreplaceable(descriptor, process) && leader.is_linkable(descriptor.fd).unwrap_or(false) {
             conditions.push(ProcessCondition::LinkableFile(descriptor.fd));

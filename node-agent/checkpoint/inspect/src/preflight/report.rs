@@ -297,6 +297,7 @@ impl Blocker {
             }
             Self::Process { condition: SharedMemory | QueuedSignals(_) | ZombiesInChroot, .. }
             | Self::Descriptor { object: UnsupportedObject::UnreadNetlink, .. }
+            | Self::Process { condition: ProcessCondition::PartlyRead(_), .. }
             | Self::Process { condition: ProcessCondition::AioPoll, .. }
             | Self::Process { condition: ProcessCondition::EmptyDatagram(_), .. }
             | Self::Process { condition: ProcessCondition::LinkableFile(_), .. }

@@ -12,6 +12,7 @@ use rustix::fs::{FsWord, StatVfsMountFlags, statfs, statvfs};
 use rustix::net::sockopt::{socket_domain, socket_protocol, socket_type};
 
 use super::{Device, MemoryBudget, Storage, deleted_bytes, device};
+use crate::directory::DirectoryPosition;
 use crate::preflight::deferred::DeferAcceptListener;
 use checkpoint_fixups::{locks, sockets, watches};
 use checkpoint_process::bounded;
@@ -54,6 +55,8 @@ pub(in crate::preflight) struct Descriptor {
     pub(in crate::preflight) defer_accept: Option<DeferAcceptListener>,
     pub(in crate::preflight) is_unread_netlink: bool,
     pub(in crate::preflight) is_message_queue: bool,
+    /// Whether this is a directory whose position a restore would lose.
+    pub(in crate::preflight) is_partly_read: bool,
 }
 
 /// What the pre-migration (preflight) checks know about a socket.
@@ -110,6 +113,8 @@ pub(super) fn descriptors(
         let socket = duplicate.and_then(|socket| socket_facts(socket).ok()).or(named);
         found.push(Descriptor {
             fd,
+            is_partly_read: meta.is_dir()
+                && matches!(DirectoryPosition::of(pid, fd, &info), Ok(DirectoryPosition::Midway)),
             link: link.to_string_lossy().into_owned(),
             mount: number(&info, "mnt_id").unwrap_or(0),
             file: (meta.dev(), meta.ino()),

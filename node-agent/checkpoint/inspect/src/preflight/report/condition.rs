@@ -82,4 +82,9 @@ pub enum ProcessCondition {
         "has a socket with TCP-MD5 or TCP-AO keys (fd {0}): disable TCP authentication in the application, or restart the task on the other node"
     )]
     TcpKeys(i32),
+    /// The process would skip or repeat entries of this directory.
+    #[error(
+        "is in the middle of reading the large directory {0}: let it finish, or put the directory in a volume"
+    )]
+    PartlyRead(String),
 }

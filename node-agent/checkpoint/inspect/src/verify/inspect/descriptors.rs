@@ -3,9 +3,13 @@
 
 use std::io;
 
+use rustix::fs::{FileType, Stat};
+
 use super::objects::{OpenObject, ProcessFd};
+use crate::directory::DirectoryPosition;
 use crate::proc::ProcDir;
 use crate::verify::container::{Container, Process};
+use crate::verify::directories::{END, POSITION};
 use crate::verify::snapshot::{FactSubject, OBJECT, Snapshot};
 use crate::verify::{Row, tmpfiles};
 use checkpoint_fixups::locks::LockEntry;
@@ -62,21 +66,53 @@ pub(super) fn record(
         }
         let info = infos.read(&name)?;
         let stat = links.stat(&name)?;
-        if link.starts_with('/')
-            && let Some(inode) = container.compared_inode(&link, &stat)
-        {
-            into.record(Row::Inodes, holder.subject(), "the inode number", inode);
-        }
-        for (device, inode) in info.lines().filter_map(watches::inode) {
-            if container.compares_inodes_on(watches::stat_device(device)) {
-                into.record(Row::Inodes, holder.subject(), format_args!("inode {inode}"), "watched");
-            }
-        }
+        let file = OpenFile { link: &link, stat: &stat, info: &info };
+        into.record(Row::Descriptors, holder.subject(), POSITION, file.position(process, fd)?);
+        file.record_inodes(container, holder.subject(), into);
         if record_fdinfo(holder.subject(), &info, lasting, into) & libc::O_PATH == 0 {
             objects.extend(OpenObject::of(holder, &link, &info, stat));
         }
     }
     Ok(objects)
+}
+
+/// What `/proc` shows of a descriptor.
+struct OpenFile<'a> {
+    link: &'a str,
+    stat: &'a Stat,
+    info: &'a str,
+}
+
+impl OpenFile<'_> {
+    fn position(&self, process: Process, fd: i32) -> io::Result<&str> {
+        let offset = self.info.lines().find_map(|line| line.strip_prefix("pos:")).unwrap_or_default().trim();
+        if !FileType::from_raw_mode(self.stat.st_mode).is_dir() {
+            return Ok(offset);
+        }
+
+        match DirectoryPosition::of(process.pid, fd, self.info)? {
+            DirectoryPosition::Portable => Ok(offset),
+            DirectoryPosition::End => Ok(END),
+            DirectoryPosition::Midway => Err(io::Error::other(format!(
+                "process {} is in the middle of reading the directory {}: try again",
+                process.id, self.link
+            ))),
+        }
+    }
+
+    fn record_inodes(&self, container: &Container, subject: FactSubject, into: &mut Snapshot) {
+        if self.link.starts_with('/')
+            && let Some(inode) = container.compared_inode(self.link, self.stat)
+        {
+            into.record(Row::Inodes, subject, "the inode number", inode);
+        }
+
+        for (device, inode) in self.info.lines().filter_map(watches::inode) {
+            if container.compares_inodes_on(watches::stat_device(device)) {
+                into.record(Row::Inodes, subject, format_args!("inode {inode}"), "watched");
+            }
+        }
+    }
 }
 
 /// Describes a namespace symlink such as `net:[4026532288]` without its inode number, which a migration
@@ -93,7 +129,6 @@ fn record_fdinfo(subject: FactSubject, info: &str, lasting: i32, into: &mut Snap
     for (name, value) in info.lines().filter_map(|line| line.split_once(':')) {
         let value = value.trim();
         match name {
-            "pos" => into.record(Row::Descriptors, subject, "the position", value),
             "flags" => {
                 flags = i32::from_str_radix(value, 8).unwrap_or(0) & lasting;
                 into.record(Row::Descriptors, subject, "the set of flags", format_args!("0{flags:o}"));
