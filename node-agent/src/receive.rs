@@ -12,6 +12,7 @@ mod fetch;
 mod filesystems;
 mod from_checkpoint;
 mod inbox;
+mod layers;
 mod memory_stream;
 mod migration;
 mod release;

@@ -16,6 +16,8 @@ pub struct FileIdentity {
     pub kernel: String,
     /// The running containers, by their position in the task.
     pub containers: BTreeMap<u32, ContainerIdentity>,
+    /// The inode numbers in the layers that the target has built differently, by their checksum.
+    pub layer_inodes: BTreeMap<u64, Vec<u64>>,
     /// The minor number of each volume's loop device.
     pub volumes: BTreeMap<String, u32>,
     /// A file that the task has locked, or open as a database.
@@ -42,8 +44,8 @@ pub struct SourceMounts {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ContainerIdentity {
-    /// A checksum of the inode numbers in the container's image.
-    pub image_inodes: u64,
+    /// A checksum of the inode numbers in each layer of the container's image.
+    pub layers: Vec<u64>,
     /// The root, and then the tmpfs mounts.
     pub filesystems: Vec<FilesystemIdentity>,
 }
@@ -161,7 +163,7 @@ mod tests {
     #[test]
     fn renumbered_tmpfs_counts_as_a_change() {
         let filesystems = vec![FilesystemIdentity { minor: 1024, keeps_inodes: false }];
-        let containers = [(0, ContainerIdentity { image_inodes: 0, filesystems })].into();
+        let containers = [(0, ContainerIdentity { layers: Vec::new(), filesystems })].into();
         assert!(FileIdentity { containers, ..task(true, false) }.admit(None).is_err());
     }
 }

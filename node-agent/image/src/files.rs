@@ -88,17 +88,6 @@ impl<'a> ImageFiles<'a> {
         Ok(of_layers?.into_iter().flatten().collect())
     }
 
-    /// Returns a checksum of the inode numbers of all files, which is the same on every node.
-    pub fn inode_checksum(&self) -> io::Result<u64> {
-        let mut sum = 0_u64;
-        for layer in self.layers {
-            let mut value = [0; 8];
-            lgetxattr(layer, INODES, &mut value[..])?;
-            sum = sum.rotate_left(1).wrapping_add(u64::from_le_bytes(value));
-        }
-        Ok(sum)
-    }
-
     fn find(&self, path: &Path) -> Option<PathBuf> {
         self.sources(path).into_iter().next()
     }
@@ -133,6 +122,13 @@ fn children(parents: &[PathBuf], name: &OsStr) -> Vec<PathBuf> {
 /// Whether a file has the named extended attribute, as a flag of at most one byte.
 pub(crate) fn is_marked(path: &Path, attribute: &str) -> bool {
     lgetxattr(path, attribute, &mut [0_u8; 1][..]).is_ok()
+}
+
+/// Returns a checksum of the names and inode numbers in a mounted layer.
+pub fn inode_checksum(layer: &Path) -> io::Result<u64> {
+    let mut value = [0; 8];
+    lgetxattr(layer, INODES, &mut value[..])?;
+    Ok(u64::from_le_bytes(value))
 }
 
 /// Stores in a new layer's xattrs what would otherwise need a scan at each use.

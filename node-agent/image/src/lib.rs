@@ -37,7 +37,7 @@ mod unpack;
 
 pub use config::{ConfigError, ImageConfig};
 pub use digest::{Blob, Digest, DigestError};
-pub use files::ImageFiles;
+pub use files::{ImageFiles, inode_checksum};
 pub use gc::{GcError, GcSummary};
 pub use healthcheck::Healthcheck;
 pub use image::{Image, ImageError, Layer, MAX_DOCUMENT_BYTES};
@@ -47,4 +47,4 @@ pub use manifest::{Descriptor, ManifestOrIndex, OCI_MANIFEST, Platform, Platform
 pub use reference::{ImageReference, ReferenceError};
 pub use reserve::DiskReserve;
 pub use store::{ImageStore, StoreError};
-pub use unpack::{EntryError, LayerError, UnpackError, UnpackLimits, stack_in_directories};
+pub use unpack::{EntryError, LayerError, UnpackError, UnpackLimits, rebuild_layer, stack_in_directories};

@@ -29,6 +29,7 @@ use crate::image::{Image, Layer};
 use crate::store::ImageStore;
 use crate::stream::{HashingReader, LimitedReader};
 
+pub use self::disk::rebuild_layer;
 pub use self::entry::EntryError;
 pub use self::stack::stack_in_directories;
 

@@ -189,6 +189,13 @@ impl Runtime {
         read_bundle(&self.instance_dir(instance))
     }
 
+    /// Records a container's configuration. A running shim keeps the one that it started with.
+    pub fn save_bundle(&self, bundle: &Bundle) -> Result<(), OsError> {
+        let dir = self.instance_dir(&bundle.instance);
+        let spec = serde_json::to_vec(bundle).context("encode the container's spec")?;
+        replace_file(&dir.join(SPEC_FILE), &spec).path_context("write the container's spec in", &dir)
+    }
+
     /// The device numbers that are kept for containers' file systems.
     pub fn device_numbers(&self) -> &DeviceNumbers {
         &self.device_numbers
@@ -208,8 +215,7 @@ impl Runtime {
         // directory.
         create_dir(&run_dir, 0o711)?;
         let listener = channel::listen_in(&run_dir).path_context("create the shim's socket in", &run_dir)?;
-        let spec = serde_json::to_vec(bundle).context("encode the container's spec")?;
-        replace_file(&dir.join(SPEC_FILE), &spec).path_context("write the container's spec in", &dir)?;
+        self.save_bundle(bundle)?;
         self.spawn_shim(&dir, &run_dir, listener)?;
         Ok(self.container(&bundle.instance))
     }

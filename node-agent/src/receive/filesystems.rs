@@ -1,6 +1,7 @@
 //! Creates an incoming task's file systems before its data arrives, with the device numbers that they
 //! have on the source, and completes them for the restore.
 
+use super::layers::match_layers;
 use super::unpack::{ArchiveDestination, IncomingTask, open_tree, open_volume};
 use crate::instance::{InstanceContainer, archive_of, attach_volume, dump_dir, list_containers, volumes};
 use crate::machine::{ANONYMOUS_MINORS, Machine, any_loop_minor, kernel_id};
@@ -9,7 +10,6 @@ use agent_core::identity::{ContainerIdentity, FileIdentity, Renumbering, SourceM
 use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::manifest::DumpManifest;
 use container_checkpoint::pages::{MEMFDS_MAX, MemfdKind, SealedStore};
-use container_image::ImageFiles;
 use container_runtime::Bundle;
 use container_volume::{CHOSEN_MINORS, LoopDevice};
 use dray_linux::inodes::{create_unnamed, skip_reserved_inodes};
@@ -103,9 +103,10 @@ impl IncomingFilesystems {
         let mut new = IncomingFilesystems { renumbering, ..IncomingFilesystems::default() };
 
         for member in list_containers(machine, &task.id)? {
-            if let Some(identity) = task.identity.containers.get(&member.number) {
-                let bundle =
-                    new.mount(machine, &member, identity).map_err(|error| member.error_context(error))?;
+            if task.identity.containers.contains_key(&member.number) {
+                let bundle = new
+                    .mount(machine, &member, &task.identity)
+                    .map_err(|error| member.error_context(error))?;
                 new.open_trees(machine, task, &member, &bundle)?;
                 new.containers.push((member, bundle));
             }
@@ -217,18 +218,16 @@ impl IncomingFilesystems {
         &mut self,
         machine: &Machine,
         member: &InstanceContainer,
-        identity: &ContainerIdentity,
+        task: &FileIdentity,
     ) -> Result<Bundle> {
-        let bundle = machine.bundle(member)?;
+        let identity = &task.containers[&member.number];
+        let mut bundle = machine.bundle(member)?;
         let filesystems = bundle.filesystems();
         ensure!(
             filesystems.len() == identity.filesystems.len(),
             "the container has other tmpfs mounts on the source"
         );
-        ensure!(
-            ImageFiles::new(&bundle.layers).inode_checksum()? == identity.image_inodes,
-            "the image's files have other inode numbers than on the source: restart the task instead"
-        );
+        match_layers(machine, &mut bundle, identity, &task.layer_inodes)?;
 
         let minors = if self.renumbering.is_some() {
             bundle.device_minors.clone()

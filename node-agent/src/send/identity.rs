@@ -4,12 +4,14 @@ use crate::instance::{InstanceContainer, volumes};
 use crate::machine::{Machine, kernel_id};
 use agent_core::identity::{ContainerIdentity, FileIdentity, FilesystemIdentity};
 use anyhow::{Context as _, Result, ensure};
-use container_checkpoint::files::{TMPFS_INODE_MAX, TreeSender};
+use container_checkpoint::files::{TMPFS_INODE_MAX, TreeSender, list_inodes};
 use container_checkpoint::preflight::find_sensitive_file;
-use container_image::ImageFiles;
+use container_image::inode_checksum;
 use container_runtime::Filesystem;
 use dray_model::ids::InstanceId;
 use rustix::fs::{minor, stat};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 /// A task's own file systems on this node.
 #[derive(Debug, Clone, Default)]
@@ -22,6 +24,8 @@ pub(super) struct TaskFiles {
     pub(super) tmpfs_bytes: u64,
     /// The usage of the largest writable layer.
     pub(super) written_bytes: u64,
+    /// The layers of the task's images, by the checksum of their inode numbers.
+    layers: BTreeMap<u64, PathBuf>,
 }
 
 /// A root or tmpfs, which is copied file by file.
@@ -64,6 +68,15 @@ impl TaskFiles {
         Ok(files)
     }
 
+    /// Lists the inode numbers in the layers with these checksums.
+    pub(super) fn layer_inodes(&self, checksums: &[u64]) -> Result<BTreeMap<u64, Vec<u64>>> {
+        let mut lists = BTreeMap::new();
+        for (checksum, layer) in self.layers.iter().filter(|(checksum, _)| checksums.contains(checksum)) {
+            lists.insert(*checksum, list_inodes(layer).context("failed to read the image's layers")?);
+        }
+        Ok(lists)
+    }
+
     fn add_container(&mut self, machine: &Machine, member: &InstanceContainer) -> Result<()> {
         let bundle = machine.bundle(member)?;
         let layer = bundle.writable_layer();
@@ -73,9 +86,12 @@ impl TaskFiles {
         );
         self.written_bytes = self.written_bytes.max(layer.used_bytes()?);
 
-        let image_inodes =
-            ImageFiles::new(&bundle.layers).inode_checksum().context("failed to read the image's layers")?;
-        let mut identity = ContainerIdentity { image_inodes, filesystems: Vec::new() };
+        let mut identity = ContainerIdentity::default();
+        for layer in &bundle.layers {
+            let checksum = inode_checksum(layer).context("failed to read the image's layers")?;
+            identity.layers.push(checksum);
+            self.layers.insert(checksum, layer.clone());
+        }
 
         for filesystem in bundle.filesystems() {
             let device = stat(&filesystem.mount)?.st_dev;

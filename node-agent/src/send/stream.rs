@@ -86,17 +86,25 @@ impl MigrationStream {
         cancel: &CancellationToken,
     ) -> Result<MigrationStream> {
         let mut target = rpc::peer_client(&source.machine, &migration.peer, migration.peer_address)?;
-        let needs = serde_json::to_vec(&candidate.requirements(&source.machine, id, migration.params)?)?;
+        let mut demand = candidate.requirements(&source.machine, id, migration.params)?;
         let refused = |status| target_error(migration, &status);
-        let offer = target.offer(OfferRequest { needs: needs.clone().into() }).await.map_err(refused)?;
+        let offer = target
+            .offer(OfferRequest { needs: serde_json::to_vec(&demand)?.into() })
+            .await
+            .map_err(refused)?;
         let here = &source.machine.config.name;
         let version = version::choose(here, &migration.peer, offer.get_ref())?;
+
+        let OfferResponse { renumbers_files, takes_mounts, unknown_layers, .. } = offer.into_inner();
+        let files = candidate.files.clone();
+        demand.identity.layer_inodes =
+            source.machine.blocking(move |_| files.layer_inodes(&unknown_layers)).await?;
+
         let pacer = source.pacer.limited(migration.params.bandwidth_bytes_per_s);
-        let first = start_message(migration, needs, version);
+        let first = start_message(migration, serde_json::to_vec(&demand)?, version);
         let (outbox, messages) = Outbox::new(first, pacer, AdaptiveCompression::default(), cancel);
         let answers = target.migrate(messages).await.map_err(refused)?;
         let stream = MigrationStream::new(outbox, version, Box::pin(answers.into_inner()));
-        let OfferResponse { renumbers_files, takes_mounts, .. } = offer.into_inner();
         Ok(MigrationStream { renumbers_files, takes_mounts, ..stream })
     }
 

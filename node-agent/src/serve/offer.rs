@@ -42,6 +42,10 @@ fn offer(machine: &Machine, request: &OfferRequest) -> Result<OfferResponse> {
         return Ok(OfferResponse { takes_mounts: true, ..offer });
     }
 
+    let known = machine.images.inode_checksums()?;
+    let layers = demand.identity.containers.values().flat_map(|container| &container.layers);
+    offer.unknown_layers = layers.filter(|layer| !known.contains(layer)).copied().collect();
+
     match demand.identity.admit_migration(why_devices_change(machine, &demand.identity)?) {
         Ok(None) => {}
         Ok(Some(why)) => {

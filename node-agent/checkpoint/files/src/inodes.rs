@@ -7,13 +7,14 @@
 //!
 //! Nothing else may create files there meanwhile. Every number is checked.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
-use dray_linux::inodes::{FIRST_CONTAINER_INODE, InodeGoal, create_unnamed};
+use dray_linux::inodes::{FIRST_CONTAINER_INODE, InodeGoal, LOWEST_INODE, create_unnamed};
 use rustix::fs::{
     AtFlags, FileType, Mode, OFlags, RenameFlags, fstat, mkdirat, openat, renameat_with, statat,
 };
@@ -41,6 +42,8 @@ pub(super) enum Numbering {
     /// The file system chooses the numbers.
     Any,
     Ext4(InodeGoal),
+    /// On ext4, with numbers by path instead of the sender's.
+    Listed(InodeGoal, BTreeMap<Vec<u8>, u64>),
     Tmpfs {
         staging: OwnedFd,
         /// The last number that the tmpfs has given out.
@@ -84,7 +87,12 @@ impl Numbering {
     pub(super) fn create(&self, parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<(), TreeApplyError> {
         match self {
             Self::Any => create_node(parent, name, entry),
+            Self::Ext4(_) if entry.inode < FIRST_CONTAINER_INODE => Err(unavailable(entry)),
             Self::Ext4(goal) => create_at_goal(goal, parent, name, entry),
+            Self::Listed(goal, inodes) => {
+                let inode = inodes.get(&entry.path).copied().unwrap_or(0);
+                create_at_goal(goal, parent, name, &Entry { inode, ..entry.clone() })
+            }
             Self::Tmpfs { staging, .. } => {
                 let renamed =
                     renameat_with(staging, entry.inode.to_string(), parent, name, RenameFlags::NOREPLACE);
@@ -126,7 +134,7 @@ fn create_at_goal(
     name: &OsStr,
     entry: &Entry,
 ) -> Result<(), TreeApplyError> {
-    if !(FIRST_CONTAINER_INODE..=u32::MAX.into()).contains(&entry.inode) {
+    if !(LOWEST_INODE..=u32::MAX.into()).contains(&entry.inode) {
         return Err(unavailable(entry));
     }
     goal.set(entry.inode).map_err(TreeApplyError::InodeGoal)?;

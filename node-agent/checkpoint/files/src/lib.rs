@@ -28,6 +28,7 @@ mod hostile;
 mod inodes;
 mod mapped;
 mod record;
+mod renumber;
 mod reserve;
 mod root;
 mod round;
@@ -44,6 +45,7 @@ pub use error::TreeSendError;
 pub use frame::FrameError;
 pub use inodes::TMPFS_INODE_MAX;
 pub use record::{DecodeError, InvalidPath};
+pub use renumber::{copy_with_inodes, list_inodes};
 pub use source::{TreeSender, TreeState};
 pub use target::{TreeReceiver, sync};
 

@@ -6,6 +6,7 @@
 //! each round.
 
 use crate::error::{TreeApplyError, invalid_stream};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
@@ -20,6 +21,7 @@ use crate::inodes::Numbering;
 use crate::record::{FORMAT, Start, TreeRecord, path_of};
 use crate::root::{TreeRoot, names};
 use crate::tree::TreeModel;
+use dray_linux::inodes::InodeGoal;
 
 /// Receives a directory tree from another node into a local directory, in incremental rounds.
 #[derive(Debug)]
@@ -62,6 +64,12 @@ impl TreeReceiver {
     /// Fails on another file system.
     pub fn keeping_inodes(self) -> Result<Self, TreeApplyError> {
         Ok(Self { numbering: Numbering::chosen(&self.root)?, keeps_inodes: true, ..self })
+    }
+
+    /// Gives the files in an ext4 the numbers that are listed for their paths.
+    pub(super) fn with_inodes(self, inodes: BTreeMap<Vec<u8>, u64>) -> Result<Self, TreeApplyError> {
+        let goal = InodeGoal::open(self.root.device).map_err(TreeApplyError::InodeGoal)?;
+        Ok(Self { numbering: Numbering::Listed(goal, inodes), ..self })
     }
 
     /// Ends the transfer, and removes what was kept for further rounds.

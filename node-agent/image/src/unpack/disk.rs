@@ -1,6 +1,7 @@
 //! Gives each unpacked layer a file system of its own, in which its files have the same inode numbers
 //! on every node.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -10,7 +11,7 @@ use tempfile::TempDir;
 use super::UnpackLimits;
 use crate::digest::Digest;
 use crate::durable;
-use crate::files::record_summary;
+use crate::files::{inode_checksum, record_summary};
 use crate::store::ImageStore;
 
 /// The space that an entry may take beyond its size: its last block, and one for its attributes.
@@ -22,7 +23,29 @@ pub(super) struct NewLayer {
     destination: PathBuf,
 }
 
+/// Builds `copy`, which overlayfs takes for the store's layer that is mounted at `original`. `fill`
+/// gets its empty root.
+pub fn rebuild_layer(
+    original: &Path,
+    copy: &LayerDisk,
+    fill: impl FnOnce(&Path) -> io::Result<()>,
+) -> io::Result<()> {
+    let dir = original.parent().ok_or(io::ErrorKind::NotFound)?;
+    let capacity_bytes = LayerDisk::at(dir).image().metadata()?.len();
+    copy.create_for_image(layer_id(dir)?, capacity_bytes).map_err(io::Error::other)?;
+
+    fill(&copy.files())?;
+    record_summary(&copy.files())?;
+    copy.seal().map_err(io::Error::other)
+}
+
 impl ImageStore {
+    /// Returns the [`inode_checksum`] of each mounted layer.
+    pub fn inode_checksums(&self) -> io::Result<BTreeSet<u64>> {
+        let layers = std::fs::read_dir(self.layers_dir())?.flatten();
+        Ok(layers.filter_map(|layer| inode_checksum(&LayerDisk::at(layer.path()).files()).ok()).collect())
+    }
+
     /// Creates the empty layer that will be known by `name`.
     pub(super) fn new_layer(&self, name: &Digest, limits: &UnpackLimits) -> io::Result<NewLayer> {
         // The layer's files reach the node's disk with a delay, so only its size protects the reserve.
@@ -33,8 +56,10 @@ impl ImageStore {
 
         let dir = TempDir::with_prefix_in("layer-", self.tmp_dir())?;
         let layer = NewLayer { dir, destination: self.layer_path(name) };
-        let id = u128::from_str_radix(&name.hex()[..32], 16).map_err(io::Error::other)?;
-        layer.disk().create_for_image(id, capacity_bytes).map_err(io::Error::other)?;
+        layer
+            .disk()
+            .create_for_image(layer_id(&layer.destination)?, capacity_bytes)
+            .map_err(io::Error::other)?;
         Ok(layer)
     }
 
@@ -72,4 +97,10 @@ impl Drop for NewLayer {
         // The next garbage collection tries again.
         let _left = self.disk().unmount();
     }
+}
+
+/// Returns the start of the digest that a layer's directory is named after.
+fn layer_id(dir: &Path) -> io::Result<u128> {
+    let start = dir.file_name().and_then(|name| name.to_str()?.get(..32));
+    u128::from_str_radix(start.unwrap_or_default(), 16).map_err(io::Error::other)
 }

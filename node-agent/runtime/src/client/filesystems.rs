@@ -94,6 +94,9 @@ impl Runtime {
         for filesystem in bundle.filesystems() {
             self.release(&filesystem.mount)?;
         }
+        for private in bundle.layers.iter().filter(|layer| layer.starts_with(&bundle.writable_dir)) {
+            remove_mount(private).path_context("unmount", private)?;
+        }
 
         let layer = bundle.writable_layer();
         layer.unmount().map_err(io::Error::other).context("remove the writable layer")?;

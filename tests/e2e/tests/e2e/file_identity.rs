@@ -6,6 +6,7 @@ use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster, with_handover};
 use dray_e2e::wait;
 use serde_json::json;
+use std::process::Command;
 use std::time::Duration;
 
 const TASK: &str = "files-0";
@@ -42,6 +43,31 @@ fn copied_files_keep_their_inodes_and_locks_need_consent() -> Result<()> {
             ensure!(output.contains("filesRenumbered: true"), "{output}");
             let after = numbers(cluster, TASK)?;
             ensure!(after.inodes == before.inodes && after.devices != before.devices, "{before:?} {after:?}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn target_takes_the_inodes_of_a_layer_that_it_built_differently() -> Result<()> {
+    const RENUMBER: &str = r#"for layer in "$0"/images/layers/*/files; do
+        mount -o remount,rw "$layer"; cd "$layer"; cp -a etc new; rm -r etc; mv new etc
+        python3 -c 'import os; os.setxattr(".", "trusted.dray.inodes", bytes(8))'
+    done"#;
+
+    with_cluster("relayer", TWO_NODES, |cluster| {
+        let before = start(cluster)?;
+        let (home, _) = nodes(cluster)?;
+        let migrate = ["migrate", TASK, "--wait", "--allow-file-renumbering"];
+        cluster.ctl(&migrate)?;
+
+        let mut renumber = Command::new("nsenter");
+        renumber.args(["-m", "-t", &cluster.pid(&home)?.to_string(), "sh", "-ec", RENUMBER]);
+        ensure!(renumber.arg(cluster.data_dir(&home)?).status()?.success(), "failed to change the layers");
+
+        for _ in 0..2 {
+            cluster.ctl(&migrate)?;
+            ensure!(numbers(cluster, TASK)?.inodes == before.inodes, "the task's files have other inodes");
         }
         Ok(())
     })

@@ -1,0 +1,53 @@
+//! Gives an incoming container the inode numbers that its image has on the source.
+//!
+//! Nodes number a layer's files alike. If they ever don't, the container gets a private copy of the
+//! layer. Only the numbers come from the source: the contents are this node's verified ones.
+
+use crate::machine::{Machine, private_dir};
+use agent_core::identity::ContainerIdentity;
+use anyhow::{Context as _, Result, ensure};
+use container_checkpoint::files::copy_with_inodes;
+use container_image::{inode_checksum, rebuild_layer};
+use container_runtime::Bundle;
+use container_volume::LayerDisk;
+use std::collections::BTreeMap;
+
+/// Replaces the layers of a prepared container that differ from the source's.
+pub(super) fn match_layers(
+    machine: &Machine,
+    bundle: &mut Bundle,
+    source: &ContainerIdentity,
+    inode_lists: &BTreeMap<u64, Vec<u64>>,
+) -> Result<()> {
+    ensure!(bundle.layers.len() == source.layers.len(), "the image has other layers on the source");
+
+    for (index, wanted) in source.layers.iter().enumerate() {
+        if inode_checksum(&bundle.layers[index])? == *wanted {
+            continue;
+        }
+
+        let inodes =
+            inode_lists.get(wanted).context("the image's files have other inode numbers on this node")?;
+        replace_layer(machine, bundle, index, inodes)
+            .context("failed to give the image the source's inode numbers")?;
+        ensure!(inode_checksum(&bundle.layers[index])? == *wanted, "the image has other files on the source");
+    }
+    Ok(())
+}
+
+fn replace_layer(machine: &Machine, bundle: &mut Bundle, index: usize, inodes: &[u64]) -> Result<()> {
+    let original = bundle.layers[index].clone();
+    let size_bytes = LayerDisk::with_files(&original).context("the layer is gone")?.used_bytes()?;
+    let reserve = &machine.limits.reserve;
+    ensure!(size_bytes + reserve.bytes <= reserve.free_bytes()?, "the node's disk is too full");
+
+    // The configuration names the copy first, so that it is removed with the container after a crash.
+    let dir = bundle.writable_dir.join(format!("layer-{index}"));
+    let copy = LayerDisk::at(&dir);
+    bundle.layers[index] = copy.files();
+    machine.runtime.save_bundle(bundle)?;
+
+    private_dir(&bundle.writable_dir)?;
+    private_dir(&dir)?;
+    Ok(rebuild_layer(&original, &copy, |root| copy_with_inodes(&original, root, inodes))?)
+}
