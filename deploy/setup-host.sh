@@ -9,7 +9,7 @@ readonly here
 readonly running_packages=(
     iproute2 busybox-static perl-base
     ca-certificates debian-archive-keyring xz-utils zstd util-linux
-    nftables tini restic
+    e2fsprogs nftables tini restic
 )
 # Build: Rust's linker, C dependencies and protobuf. passt connects local clusters to the host; the tests use WireGuard.
 readonly building_packages=(gcc libc6-dev protobuf-compiler git passt wireguard-tools wireguard-go)

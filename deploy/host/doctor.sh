@@ -11,7 +11,7 @@ readonly programs='dray-node-agent|dray|the node
 nft|nftables|the firewall
 ip|iproute2|the network
 tini-static|tini|containers with `init`
-mke2fs|e2fsprogs|volumes
+mke2fs|e2fsprogs|images and volumes
 busybox|busybox-static|the check of CRIU
 perl|perl-base|the check of the kernel'
 

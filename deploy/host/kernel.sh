@@ -17,9 +17,23 @@ has_user_namespaces() { unshare --user --map-root-user true 2>/dev/null; }
 has_time_namespaces() { [[ -e /proc/self/ns/time ]]; }
 has_overlayfs() {
     in_namespaces 'mount -t tmpfs t /mnt; cd /mnt; mkdir l u w m
-        mount -t overlay o -o lowerdir=l,upperdir=u,workdir=w m'
+        mount -t overlay o -o lowerdir=l,upperdir=u,workdir=w,xino=on m'
 }
 has_idmapped_mounts() { kernel_probe idmapped-mounts /; }
+# Runs script $1 in a new ext4 on the loop device $loop.
+in_ext4() {
+    in_namespaces 'mount -t tmpfs t /mnt; cd /mnt; mkdir m; mke2fs -q -t ext4 image 8M; mount -o loop image m; cd m
+        loop=$(basename "$(findmnt -n -o SOURCE /mnt/m)");'"$1"
+}
+has_ext4_on_loop_devices() { in_ext4 true; }
+has_inode_goal() { in_ext4 'echo 99 >"/sys/fs/ext4/$loop/inode_goal"; : >file; [[ $(stat -c %i file) == 99 ]]'; }
+has_choice_of_loop_numbers() { ! grep -qsv '^0$' /sys/module/loop/parameters/max_part; }
+# A mount must get the lowest free number. Others on this machine may take or free one meanwhile.
+has_choice_of_device_numbers() {
+    in_namespaces 'next() { mount -t ramfs r /mnt && stat -c %d /mnt && umount /mnt; }
+        for _ in {1..20}; do first=$(next); [[ $(next) != "$first" ]] || exit 0; done; exit 1'
+}
+has_btf() { [[ -e /sys/kernel/btf/vmlinux ]]; }
 has_veth() { in_namespaces 'ip link add probe0 type veth peer name probe1'; }
 has_bridge() { in_namespaces 'ip link add probe0 type bridge'; }
 has_vxlan() { in_namespaces 'ip link add probe0 type vxlan id 1 dstport 4789 nolearning'; }
@@ -40,6 +54,11 @@ readonly required_features='
 user_namespaces|containers cannot start: each gets a private UID range
 overlayfs|containers cannot start: their root filesystem is an overlay of shared layers
 idmapped_mounts|containers cannot start: layers are stored with unmapped IDs and mapped at mount time (Linux 5.12 or newer)
+ext4_on_loop_devices|containers cannot start: their layers and volumes are disk images (modules loop and ext4, package e2fsprogs)
+inode_goal|containers cannot start: their files get their inode numbers through /sys/fs/ext4, which must be writable
+choice_of_loop_numbers|volumes cannot keep their device numbers: load the module loop without max_part
+choice_of_device_numbers|containers cannot keep their device numbers: the kernel needs ramfs
+btf|tasks cannot migrate: the kernel needs CONFIG_DEBUG_INFO_BTF
 veth|containers get no network
 bridge|containers get no network
 vxlan|containers on different nodes cannot reach each other
