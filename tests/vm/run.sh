@@ -38,7 +38,7 @@ for tier in "${tiers[@]}"; do
         run=(target/debug/dray-vm run kernel --tests target/vm/tests.json)
     else
         # Three emulated machines are slow even with a release build.
-        examples/images/build.sh debian python
+        examples/images/build.sh debian python identifiers
         make dist
         cargo build --locked --release --workspace --bin dray-vm
         run=(target/release/dray-vm run "$tier")

@@ -124,6 +124,7 @@ fn reference(image: &str) -> Result<&'static str> {
         "jupyter" => "jupyter:2",
         "dask" => "dask:stable",
         "chromium" => "chromium:stable",
+        "identifiers" => crate::identifiers::IMAGE,
         "haproxy" => "haproxy:2",
         "debian" => "debian:13",
         "dray-load" => "load:1",
@@ -208,6 +209,11 @@ impl<'c> AppFixture<'c> {
     /// Returns the application's IP address.
     pub fn ip(&self) -> Result<Ipv4Addr> {
         Ok(self.cluster.task(&self.task)?.ip)
+    }
+
+    /// Returns the application's log.
+    pub fn log(&self) -> Result<String> {
+        self.cluster.ctl(&["logs", &self.task])
     }
 
     /// Runs a script in the client container and returns its stdout.

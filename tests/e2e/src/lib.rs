@@ -20,6 +20,7 @@ pub mod churn;
 pub mod client;
 pub mod cluster;
 pub mod criu_log;
+pub mod identifiers;
 pub mod interrupt;
 pub mod link;
 pub mod load;

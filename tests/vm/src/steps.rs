@@ -2,6 +2,7 @@
 //! needs.
 
 pub mod cross_kernel;
+pub mod identity;
 pub mod kernel;
 pub mod power;
 pub mod reach;
@@ -39,7 +40,7 @@ pub struct TestStep {
 
 /// The steps of the cluster tier, including an upgrade to a simulated next release. Machine 3 is the one that
 /// loses power; the first time, it reboots into the newer kernel.
-pub const STEPS: [TestStep; 14] = [
+pub const STEPS: [TestStep; 15] = [
     TestStep { name: kernel::ENVIRONMENT_STEP, run: kernel::check_environment },
     TestStep { name: "three commands create a cluster from the packages", run: installs },
     TestStep { name: "an image is imported and Redis runs", run: starts_redis },
@@ -47,6 +48,10 @@ pub const STEPS: [TestStep; 14] = [
     TestStep {
         name: "Redis migrates back and forth under load, with soft-dirty bits",
         run: migrates_back_and_forth,
+    },
+    TestStep {
+        name: "Firebird, runit, tar and SQLite find the same device and inode numbers",
+        run: identity::files_keep_their_numbers,
     },
     TestStep { name: "a container survives an agent restart", run: agent_restarts },
     TestStep { name: "a drained node is empty", run: drains },

@@ -5,6 +5,7 @@
 //! These tests need the images that `make programs` builds; `make test` doesn't build them.
 
 mod databases;
+mod identifiers;
 mod kernel_objects;
 mod servers;
 mod shells;

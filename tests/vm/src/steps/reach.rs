@@ -104,7 +104,7 @@ fn upgrade_cpu(lab: &mut VmTestEnv) -> Result<()> {
     lab.cluster.await_nodes(3)
 }
 
-fn apply(cluster: &VmCluster, name: &str, baseline: &str, mut container: Value) -> Result<()> {
+pub(super) fn apply(cluster: &VmCluster, name: &str, baseline: &str, mut container: Value) -> Result<()> {
     container["name"] = "main".into();
     let spec = json!({
         "migration": { "timeout": "10m", "downtimeBudget": "20s" },
