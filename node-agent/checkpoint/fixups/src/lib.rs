@@ -6,6 +6,7 @@ pub mod chroot;
 pub mod locks;
 pub mod loopback;
 pub mod sockets;
+mod syscall_entry;
 pub mod terminals;
 pub mod tracer;
 mod vdso;

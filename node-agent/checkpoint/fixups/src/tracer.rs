@@ -11,11 +11,12 @@ use std::thread::{self, JoinHandle};
 
 use thiserror::Error;
 
+use crate::syscall_entry::SyscallEntry;
 use crate::terminals::{self, Terminal, TerminalError, TerminalSetup};
 use crate::zombies::PendingExits;
 use checkpoint_memory::dirty::process::container_pid;
 use checkpoint_process::freezer::Freezer;
-use checkpoint_process::sys::ptrace::{self, Registers, ResumeMode, StopReason};
+use checkpoint_process::sys::ptrace::{self, ResumeMode, StopReason};
 
 /// An error correcting the syscalls of processes that are being restored.
 #[derive(Debug, Error)]
@@ -30,13 +31,6 @@ pub enum RestoreTraceError {
 pub struct RestoreTracer {
     result: mpsc::Receiver<Result<TerminalSetup, RestoreTraceError>>,
     thread: JoinHandle<()>,
-}
-
-/// A traced process that is stopped at syscall entry.
-pub(crate) struct SyscallEntry {
-    /// Host PID.
-    pub(crate) pid: i32,
-    pub(crate) registers: Registers,
 }
 
 impl RestoreTracer {
@@ -105,13 +99,5 @@ fn trace(mut setup: TerminalSetup, mut exits: PendingExits) -> Result<TerminalSe
         let how = if needs_stops { ResumeMode::UntilSyscall } else { ResumeMode::Continue };
         let signal = if let StopReason::Signal(signal) = stop { signal } else { 0 };
         ptrace::resume(pid, how, signal)?;
-    }
-}
-
-impl SyscallEntry {
-    /// Returns the syscall that a stopped process is entering, or `None` at a syscall exit.
-    fn entered(pid: i32) -> io::Result<Option<Self>> {
-        let registers = ptrace::registers(pid)?;
-        Ok((registers.rax.cast_signed() == -i64::from(libc::ENOSYS)).then_some(Self { pid, registers }))
     }
 }

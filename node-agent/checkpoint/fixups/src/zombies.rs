@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use crate::tracer::SyscallEntry;
+use crate::syscall_entry::SyscallEntry;
 use checkpoint_process::sys::ptrace;
 
 /// The highest exit code that CRIU restores.

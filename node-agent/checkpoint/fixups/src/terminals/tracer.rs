@@ -20,7 +20,7 @@ use nix::unistd::{Pid, getsid};
 use rustix::fs::{OFlags, fcntl_setfl};
 
 use super::TerminalError::{Mismatch, Trace};
-use crate::tracer::SyscallEntry;
+use crate::syscall_entry::SyscallEntry;
 use checkpoint_process::inject::{InjectError, InjectionSession};
 use checkpoint_process::sys::ptrace::{self, Registers, ResumeMode};
 
