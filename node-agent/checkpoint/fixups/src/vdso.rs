@@ -6,9 +6,12 @@
 //! interrupted with ptrace(2) until it stops outside. Single steps would be quicker, but their trap
 //! flag would kill the thread if the tracer died.
 //!
-//! A failure here loses nothing: a target with another vDSO rejects a thread that is still inside.
+//! A signal handler that has interrupted the vDSO will return there, so it counts as inside. If the
+//! time runs out, a target with another vDSO rejects a thread that is still running in the old one.
 
+use std::fs::File;
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
@@ -19,6 +22,11 @@ use checkpoint_process::sys::ptrace::{self, ResumeMode, StopReason};
 
 /// How long a thread runs between two interruptions.
 const RUN_DURATION: Duration = Duration::from_micros(20);
+
+/// How much of a stack is searched for a signal frame. Most handlers fit into `SIGSTKSZ`.
+const HANDLER_STACK_BYTES: usize = 8 << 10;
+/// `__USER_CS`, the code segment of a 64-bit process.
+const CODE_SEGMENT: u64 = 0x33;
 
 /// A thread that was frozen inside the vDSO.
 pub(crate) struct VdsoThread {
@@ -32,7 +40,8 @@ pub(crate) fn threads_inside(pid: i32) -> io::Result<Vec<VdsoThread>> {
     let Some(leader) = threads.first() else { return Ok(Vec::new()) };
 
     let vdso = leader.vdso()?;
-    let is_inside = |thread: &KernelThread| vdso.contains(&thread.instruction_pointer);
+    let memory = File::open(format!("/proc/{pid}/mem"))?;
+    let is_inside = |thread: &KernelThread| is_inside(&vdso, *thread, &memory);
     if !threads.iter().any(is_inside) || leader.is_stopped()? {
         return Ok(Vec::new());
     }
@@ -56,7 +65,34 @@ pub(crate) fn stop_outside(mut threads: Vec<VdsoThread>, deadline: Instant) {
     }
 }
 
+fn is_inside(vdso: &Range<u64>, thread: KernelThread, memory: &File) -> bool {
+    vdso.contains(&thread.instruction_pointer) || has_signal_frame(vdso, thread, memory).unwrap_or(false)
+}
+
+/// Searches a thread's stack for a `struct sigcontext` that returns into the vDSO. A handler blocks
+/// its signal, which tells its frame from the remains of earlier ones.
+fn has_signal_frame(vdso: &Range<u64>, thread: KernelThread, memory: &File) -> io::Result<bool> {
+    let blocked = thread.blocked_signals()?;
+    if blocked == 0 {
+        return Ok(false);
+    }
+
+    let mut stack = [[0; 8]; HANDLER_STACK_BYTES / 8];
+    let _may_end_early = memory.read_at(stack.as_flattened_mut(), thread.stack_pointer & !7)?;
+
+    Ok(stack.map(u64::from_ne_bytes).array_windows().any(
+        |[rip, _flags, segments, _error, _trap, old_mask]| {
+            segments & 0xffff == CODE_SEGMENT && vdso.contains(rip) && blocked & !old_mask != 0
+        },
+    ))
+}
+
 impl VdsoThread {
+    fn is_inside(&self) -> io::Result<bool> {
+        let memory = File::open(format!("/proc/{}/mem", self.tid))?;
+        Ok(is_inside(&self.vdso, KernelThread::get(self.tid)?, &memory))
+    }
+
     fn try_stop_outside(&self) -> io::Result<bool> {
         let signal = match ptrace::poll_stop(self.tid)? {
             None => {
@@ -64,7 +100,7 @@ impl VdsoThread {
                 return Ok(false);
             }
             Some(StopReason::Signal(signal)) => signal,
-            Some(_) if self.vdso.contains(&ptrace::registers(self.tid)?.rip) => 0,
+            Some(_) if self.is_inside()? => 0,
             Some(_) => return Ok(true),
         };
 
@@ -73,5 +109,52 @@ impl VdsoThread {
         ptrace::interrupt(self.tid)?;
 
         Ok(false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+    use std::process::{Command, Stdio};
+
+    use nix::sys::signal::{Signal, kill};
+    use nix::unistd::Pid;
+
+    use super::*;
+
+    /// Spins on the clock. The handler of `SIGUSR1` sleeps until `SIGUSR2`.
+    const SPINNER: &str = "import ctypes, time
+libc = ctypes.CDLL(None)
+libc.signal(10, libc.pause), libc.signal(12, libc.getpid), libc.alarm(120), print(flush=True)
+while True: time.monotonic()";
+
+    #[test]
+    fn finds_a_handler_that_returns_into_the_vdso() {
+        let mut child = Command::new("python3").args(["-c", SPINNER]).stdout(Stdio::piped()).spawn().unwrap();
+        child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        let process = Process::new(child.id().cast_signed()).unwrap();
+
+        // Each signal arrives inside or outside by chance.
+        let mut outcomes = [false; 2];
+        while outcomes != [true; 2] {
+            signal_and_wait(&process, Signal::SIGUSR1, 'S');
+            outcomes[threads_inside(process.pid).unwrap().len()] = true;
+            signal_and_wait(&process, Signal::SIGUSR2, 'R');
+        }
+
+        child.kill().unwrap();
+        child.wait().unwrap();
+    }
+
+    fn signal_and_wait(process: &Process, signal: Signal, wanted: char) {
+        kill(Pid::from_raw(process.pid), signal).unwrap();
+        loop {
+            thread::sleep(Duration::from_millis(2));
+            let status = process.status().unwrap();
+            assert!(!status.state.starts_with('Z'), "every signal had the same outcome");
+            if status.state.starts_with(wanted) && status.shdpnd == 0 {
+                return;
+            }
+        }
     }
 }

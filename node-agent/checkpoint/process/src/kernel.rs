@@ -22,6 +22,8 @@ pub struct KernelThread {
     task: Address,
     /// Where the thread continues in user space.
     pub instruction_pointer: u64,
+    /// The top of the thread's stack in user space.
+    pub stack_pointer: u64,
 }
 
 /// Loads the BPF programs. That is slow the first time, so call this before a container is frozen.
@@ -53,6 +55,11 @@ impl KernelThread {
         Ok(signals.member("signal_struct", "flags")?.read_u32()? & SIGNAL_STOP_STOPPED != 0)
     }
 
+    /// Returns the thread's signal mask.
+    pub fn blocked_signals(self) -> io::Result<u64> {
+        self.task.member("task_struct", "blocked")?.read_u64()
+    }
+
     /// Returns the addresses of the process's vDSO, at less cost than `/proc/PID/maps`.
     pub fn vdso(self) -> io::Result<Range<u64>> {
         let context = self.task.follow("task_struct", "mm")?.member("mm_struct", "context")?;
@@ -64,6 +71,13 @@ impl KernelThread {
 
     fn list(scope: IteratorScope) -> io::Result<Vec<Self>> {
         let tasks = Programs::get()?.tasks(scope)?;
-        Ok(tasks.into_iter().map(|(task, instruction_pointer)| Self { task, instruction_pointer }).collect())
+        Ok(tasks
+            .into_iter()
+            .map(|(task, instruction_pointer, stack_pointer)| Self {
+                task,
+                instruction_pointer,
+                stack_pointer,
+            })
+            .collect())
     }
 }
