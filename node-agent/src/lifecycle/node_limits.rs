@@ -21,7 +21,7 @@ use tokio::time::sleep;
 /// Interval between checks of the disk's free space.
 const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum time between measurements of container disk usage, even if the free space hasn't changed.
-const MEASURE_INTERVAL: Duration = Duration::from_secs(60);
+const MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 /// After a disk usage scan, the agent sleeps for this multiple of the scan's duration.
 const MEASURE_BACKOFF_FACTOR: u32 = 4;
 
@@ -86,7 +86,7 @@ async fn enforce(
     Ok(now)
 }
 
-/// Measures the containers' writable layers, and lists those that have failed.
+/// Adjusts and measures the space of the containers' writable layers, and lists those that have failed.
 fn scan(
     machine: &Machine,
     members: impl Iterator<Item = InstanceContainer>,
@@ -95,8 +95,12 @@ fn scan(
     let mut failed = Vec::new();
 
     for member in members {
-        // A container that is being created or removed has neither.
+        // These fail for a container that is being created or removed.
         let layer = writable_layer(machine, &member);
+        let _trimmed = layer.trim();
+        if machine.limits.reserve.check().is_ok() {
+            let _allocated = layer.preallocate();
+        }
         let (Some(run), Ok(image)) = (run_of(machine, &member), layer.image().metadata()) else { continue };
 
         if layer.has_failed().unwrap_or(false) {

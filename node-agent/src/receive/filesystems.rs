@@ -188,7 +188,9 @@ impl IncomingFilesystems {
 
             let layer = bundle.writable_layer();
             ensure!(
-                !layer.has_failed()? && layer.unwritten_bytes()? <= machine.limits.reserve.free_bytes()?,
+                !layer.has_failed()?
+                    && layer.preallocate().is_ok()
+                    && layer.unwritten_bytes()? <= machine.limits.reserve.free_bytes()?,
                 "the task's files don't fit on the target's disk"
             );
             machine.runtime.complete_filesystems(bundle)?;

@@ -20,6 +20,7 @@ use crate::error::{VolumeIoError, failed};
 use crate::image::{CreateError, create_sparse_file, mke2fs, remove_lost_and_found};
 use crate::loop_device::LoopDevice;
 use crate::mount::{MountError, detached_ext4, open_volume, sync, usage};
+use crate::sys;
 
 /// Without backup superblocks and `flex_bg`, mke2fs writes only the first and the last block group.
 const FEATURES: &str = "none,has_journal,ext_attr,dir_index,filetype,extent,sparse_super,sparse_super2,\
@@ -39,9 +40,10 @@ const OVERHEAD_BYTES: u64 = 16 << 20;
 /// Keeps the image within 32-bit block and inode numbers.
 const CAPACITY_BYTES_MAX: u64 = 8 << 40;
 
-/// How much of a writable layer is allocated in advance: its journal, first inode table and first
-/// files. A container that writes little then doesn't notice if the node's disk fills up.
-const PREALLOCATED_BYTES: u64 = 8 << 20;
+/// How much of a writable layer is allocated in advance, for its journal, first inode table and first
+/// files. A container with few files then doesn't notice if the node's disk fills up.
+const PREALLOCATED_BYTES_MIN: u64 = 8 << 20;
+const PREALLOCATED_BYTES_MAX: u64 = 32 << 20;
 
 /// How often, and at which interval, a layer is tried to be made read-only. Between fork and exec,
 /// a child process holds the files that its parent was writing.
@@ -97,11 +99,9 @@ impl LayerDisk {
     /// # Errors
     /// As for [`Self::create_for_image`].
     pub fn create_writable(&self, capacity_bytes: u64) -> Result<(), CreateError> {
-        let image = self.format(capacity_bytes, &["-i", "16384"])?;
-        match fallocate(image, FallocateFlags::empty(), 0, PREALLOCATED_BYTES) {
-            Ok(()) | Err(Errno::OPNOTSUPP) => self.mount_new("discard"),
-            Err(cause) => Err(failed("preallocate", &self.image())(cause).into()),
-        }
+        self.format(capacity_bytes, &["-i", "16384"])?;
+        self.allocate(PREALLOCATED_BYTES_MIN)?;
+        self.mount_new("nodiscard")
     }
 
     /// Mounts an existing layer of a container image, unless it is mounted.
@@ -117,7 +117,7 @@ impl LayerDisk {
     /// # Errors
     /// Fails if the disk image is missing or corrupt.
     pub fn ensure_writable(&self) -> Result<(), MountError> {
-        self.ensure_mounted("discard")
+        self.ensure_mounted("nodiscard")
     }
 
     /// Makes the layer read-only and durable.
@@ -162,6 +162,25 @@ impl LayerDisk {
         Ok(usage.used_bytes.saturating_sub(usage.disk_bytes))
     }
 
+    /// Allocates room on the node's disk in which a small layer's files can be rewritten.
+    ///
+    /// # Errors
+    /// Fails if the disk is full.
+    pub fn preallocate(&self) -> Result<(), MountError> {
+        let room_bytes = 2 * (self.used_bytes()? >> 20 << 20);
+        Ok(self.allocate((PREALLOCATED_BYTES_MIN + room_bytes).min(PREALLOCATED_BYTES_MAX))?)
+    }
+
+    /// Gives the space of deleted files back to the node's disk, if there is much of it.
+    pub fn trim(&self) -> Result<(), MountError> {
+        let usage = usage(&self.image(), &self.files())?;
+        if usage.disk_bytes > usage.used_bytes + PREALLOCATED_BYTES_MAX {
+            let (root, _) = open_volume(&self.files())?;
+            sys::trim(&root, PREALLOCATED_BYTES_MAX).map_err(failed("trim", &self.dir))?;
+        }
+        Ok(())
+    }
+
     /// Whether ext4 has given up on the layer, because the node's disk was full or has failed.
     pub fn has_failed(&self) -> Result<bool, MountError> {
         let counter = self.setting("errors_count")?;
@@ -169,14 +188,23 @@ impl LayerDisk {
         Ok(errors.trim() != "0")
     }
 
-    fn format(&self, capacity_bytes: u64, arguments: &[&str]) -> Result<File, CreateError> {
+    fn format(&self, capacity_bytes: u64, arguments: &[&str]) -> Result<(), CreateError> {
         // Inode tables take up to a sixteenth.
         let size_bytes = capacity_bytes.min(CAPACITY_BYTES_MAX) / 8 * 9 + OVERHEAD_BYTES;
-        let image = create_sparse_file(&self.image(), size_bytes.next_multiple_of(BLOCK_BYTES))?;
+        create_sparse_file(&self.image(), size_bytes.next_multiple_of(BLOCK_BYTES))?;
 
         let common = ["-O", FEATURES, "-E", EXTENDED_OPTIONS, "-J", JOURNAL];
-        mke2fs(&self.image(), &[&common, arguments].concat())?;
-        Ok(image)
+        mke2fs(&self.image(), &[&common, arguments].concat())
+    }
+
+    fn allocate(&self, bytes: u64) -> Result<(), VolumeIoError> {
+        let image = self.image();
+        let file = File::options().write(true).open(&image).map_err(failed("open", &image))?;
+
+        match fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes) {
+            Ok(()) | Err(Errno::OPNOTSUPP) => Ok(()),
+            Err(cause) => Err(failed("preallocate", &image)(cause)),
+        }
     }
 
     fn mount_new(&self, flag: &str) -> Result<(), CreateError> {

@@ -109,6 +109,14 @@ pub(crate) fn set_loop_capacity(device: &File) -> Result<()> {
     unsafe { ioctl(device, LOOP_SET_CAPACITY, null_mut()) }.map(drop)
 }
 
+/// Discards the free blocks of the file system that contains `dir`, from `start_bytes` on.
+pub(crate) fn trim(dir: &File, start_bytes: u64) -> Result<()> {
+    // The start, the length, and the size of the smallest extent that is worth discarding.
+    let mut range = [start_bytes, u64::MAX, 0];
+    // SAFETY: FITRIM reads and writes an `fstrim_range`, which lives through the call.
+    unsafe { ioctl(dir, opcode::read_write::<[u64; 3]>(b'X', 121), (&raw mut range).cast()) }.map(drop)
+}
+
 /// Flushes the file system that contains `dir` and blocks all writes to it. Fails with `EBUSY` if it is
 /// already frozen.
 pub(crate) fn freeze(dir: &File) -> Result<()> {

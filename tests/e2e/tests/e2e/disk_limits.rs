@@ -110,6 +110,11 @@ fn check_layer_is_limited(cluster: &Cluster) -> Result<()> {
     ensure!(before.starts_with("64"), "{before}");
     cluster.ctl(&["migrate", "greedy-0", "--wait"])?;
     ensure!(describe()? == before, "the full layer has changed");
+
+    let disk = cluster.data_dir(&cluster.task("greedy-0")?.node)?;
+    let free_bytes = || rustix::fs::statvfs(&disk).map(|disk| disk.f_bavail * disk.f_frsize);
+    cluster.ctl(&["exec", "greedy-0", "--", "sh", "-c", "sync -f /; rm /file; sync -f /"])?;
+    wait::until("the deleted file's space", WAIT_TIMEOUT, || Ok((free_bytes()? > 64 << 20).then_some(())))?;
     cluster.ctl(&["delete", "workload", "greedy", "--wait"]).map(drop)
 }
 
