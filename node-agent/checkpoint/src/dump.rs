@@ -16,7 +16,7 @@ pub use checkpoint_inspect::spec::{CriuLogLevel, DumpSpec};
 use crate::escaped;
 use checkpoint_criu::{Criu, CriuSession, FastBreakpoints, SharedNamespaces, refusal};
 use checkpoint_fixups::sockets::{self, SocketError};
-use checkpoint_fixups::{chroot, terminals, vfork, watches};
+use checkpoint_fixups::{chroot, terminals, vfork, waits, watches};
 use checkpoint_memory::exclude::{self, ExcludedMemory};
 use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
 use checkpoint_process::threads::{BackgroundJob, raise_priority};
@@ -290,7 +290,12 @@ impl<'a> DumpRun<'a> {
         match notification.event {
             CriuEvent::PreDump => self.freeze(),
             CriuEvent::QueryExtFiles => {
-                self.recheck().and_then(|()| self.start_snapshot()).and_then(|()| self.exclude_memory(criu))
+                self.recheck()?;
+                waits::repeat_interrupted(criu, &self.spec.freezer)
+                    .context("preserve interrupted system calls")
+                    .map_err(|error| refusal(&error))?;
+                self.start_snapshot()?;
+                self.exclude_memory(criu)
             }
             CriuEvent::PostDump => self.finish_snapshot().and_then(|()| self.hold()),
             _ => Ok(()),

@@ -93,10 +93,10 @@ def tar():
 
 
 def tail():
-    """tail -F starts over if its file has other numbers."""
-    logs = [open(home / "log", "w", buffering=1) for home in HOMES]
-    command = ["tail", "-F", "---disable-inotify", "--sleep-interval=0.2", "--max-unchanged-stats=1"]
-    tails = [Popen([*command, log.name], stdout=PIPE, stderr=STDOUT, text=True) for log in logs]
+    """tail -F starts over if its file has other numbers. With inotify, it exits if poll(2) is interrupted."""
+    logs = [open(home / name, "w", buffering=1) for home in HOMES for name in ("watched", "polled")]
+    modes = itertools.cycle([[], ["---disable-inotify", "--sleep-interval=0.2", "--max-unchanged-stats=1"]])
+    tails = [Popen(["tail", "-F", *next(modes), log.name], stdout=PIPE, stderr=STDOUT, text=True) for log in logs]
     for count in rounds():
         for log, one in zip(logs, tails):
             print(count, file=log)

@@ -11,5 +11,6 @@ pub mod terminals;
 pub mod tracer;
 mod vdso;
 pub mod vfork;
+pub mod waits;
 pub mod watches;
 mod zombies;

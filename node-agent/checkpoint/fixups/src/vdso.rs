@@ -15,8 +15,6 @@ use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use procfs::process::Process;
-
 use checkpoint_process::kernel::KernelThread;
 use checkpoint_process::sys::ptrace::{self, ResumeMode, StopReason};
 
@@ -36,24 +34,16 @@ pub(crate) struct VdsoThread {
 
 /// Finds the threads of a frozen process that are inside the vDSO, and that may run.
 pub(crate) fn threads_inside(pid: i32) -> io::Result<Vec<VdsoThread>> {
-    let threads = KernelThread::all_of(pid)?;
-    let Some(leader) = threads.first() else { return Ok(Vec::new()) };
-
-    let vdso = leader.vdso()?;
-    let memory = File::open(format!("/proc/{pid}/mem"))?;
-    let is_inside = |thread: &KernelThread| is_inside(&vdso, *thread, &memory);
-    if !threads.iter().any(is_inside) || leader.is_stopped()? {
+    let leader = KernelThread::get(pid)?;
+    if leader.is_stopped()? {
         return Ok(Vec::new());
     }
 
-    let mut found = Vec::new();
-    for task in Process::new(pid).and_then(|process| process.tasks()).map_err(io::Error::other)?.flatten() {
-        if KernelThread::find(task.tid)?.as_ref().is_some_and(is_inside) {
-            found.push(VdsoThread { tid: task.tid, vdso: vdso.clone() });
-        }
-    }
+    let vdso = leader.vdso()?;
+    let memory = File::open(format!("/proc/{pid}/mem"))?;
+    let inside = KernelThread::select(pid, |thread| Ok(is_inside(&vdso, thread, &memory)?.then_some(())))?;
 
-    Ok(found)
+    Ok(inside.into_iter().map(|(tid, ())| VdsoThread { tid, vdso: vdso.clone() }).collect())
 }
 
 /// Leaves each thread stopped outside the vDSO. The caller must have seized and interrupted the
@@ -65,8 +55,8 @@ pub(crate) fn stop_outside(mut threads: Vec<VdsoThread>, deadline: Instant) {
     }
 }
 
-fn is_inside(vdso: &Range<u64>, thread: KernelThread, memory: &File) -> bool {
-    vdso.contains(&thread.instruction_pointer) || has_signal_frame(vdso, thread, memory).unwrap_or(false)
+fn is_inside(vdso: &Range<u64>, thread: KernelThread, memory: &File) -> io::Result<bool> {
+    Ok(vdso.contains(&thread.register("ip")?) || has_signal_frame(vdso, thread, memory).unwrap_or(false))
 }
 
 /// Searches a thread's stack for a `struct sigcontext` that returns into the vDSO. A handler blocks
@@ -78,7 +68,7 @@ fn has_signal_frame(vdso: &Range<u64>, thread: KernelThread, memory: &File) -> i
     }
 
     let mut stack = [[0; 8]; HANDLER_STACK_BYTES / 8];
-    let _may_end_early = memory.read_at(stack.as_flattened_mut(), thread.stack_pointer & !7)?;
+    let _may_end_early = memory.read_at(stack.as_flattened_mut(), thread.register("sp")? & !7)?;
 
     Ok(stack.map(u64::from_ne_bytes).array_windows().any(
         |[rip, _flags, segments, _error, _trap, old_mask]| {
@@ -90,7 +80,7 @@ fn has_signal_frame(vdso: &Range<u64>, thread: KernelThread, memory: &File) -> i
 impl VdsoThread {
     fn is_inside(&self) -> io::Result<bool> {
         let memory = File::open(format!("/proc/{}/mem", self.tid))?;
-        Ok(is_inside(&self.vdso, KernelThread::get(self.tid)?, &memory))
+        is_inside(&self.vdso, KernelThread::get(self.tid)?, &memory)
     }
 
     fn try_stop_outside(&self) -> io::Result<bool> {
@@ -119,6 +109,7 @@ mod tests {
 
     use nix::sys::signal::{Signal, kill};
     use nix::unistd::Pid;
+    use procfs::process::Process;
 
     use super::*;
 

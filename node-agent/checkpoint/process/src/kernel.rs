@@ -11,6 +11,8 @@ mod semaphores;
 use std::io;
 use std::ops::Range;
 
+use procfs::process::Process;
+
 pub use aio::AioRequests;
 use dray_linux::bpf::IteratorScope;
 use memory::{Address, Programs};
@@ -20,10 +22,7 @@ pub use semaphores::{SemaphoreAdjustment, UndoList};
 #[derive(Debug, Clone, Copy)]
 pub struct KernelThread {
     task: Address,
-    /// Where the thread continues in user space.
-    pub instruction_pointer: u64,
-    /// The top of the thread's stack in user space.
-    pub stack_pointer: u64,
+    registers: Address,
 }
 
 /// Loads the BPF programs. That is slow the first time, so call this before a container is frozen.
@@ -55,6 +54,36 @@ impl KernelThread {
         Ok(signals.member("signal_struct", "flags")?.read_u32()? & SIGNAL_STOP_STOPPED != 0)
     }
 
+    /// Returns the host IDs of the threads of a frozen process for which `inspect` finds something.
+    pub fn select<T>(pid: i32, inspect: impl Fn(Self) -> io::Result<Option<T>>) -> io::Result<Vec<(i32, T)>> {
+        // Listing all threads at once is much faster than finding each by its ID.
+        let mut selected = Vec::new();
+        if Self::all_of(pid)?.into_iter().all(|thread| matches!(inspect(thread), Ok(None))) {
+            return Ok(selected);
+        }
+
+        for task in Process::new(pid).and_then(|process| process.tasks()).map_err(io::Error::other)?.flatten()
+        {
+            if let Some(thread) = Self::find(task.tid)?
+                && let Some(finding) = inspect(thread)?
+            {
+                selected.push((task.tid, finding));
+            }
+        }
+        Ok(selected)
+    }
+
+    /// Reads a register of a stopped thread, by its name in `struct pt_regs`.
+    pub fn register(self, name: &str) -> io::Result<u64> {
+        self.registers.member("pt_regs", name)?.read_u64()
+    }
+
+    /// Returns the first two words of what the kernel has saved for restart_syscall(2).
+    pub fn restart_arguments(self) -> io::Result<[u64; 2]> {
+        let saved = self.task.member("task_struct", "restart_block")?.member("restart_block", "poll")?;
+        Ok([saved.read_u64()?, saved.plus(8).read_u64()?])
+    }
+
     /// Returns the thread's signal mask.
     pub fn blocked_signals(self) -> io::Result<u64> {
         self.task.member("task_struct", "blocked")?.read_u64()
@@ -71,13 +100,6 @@ impl KernelThread {
 
     fn list(scope: IteratorScope) -> io::Result<Vec<Self>> {
         let tasks = Programs::get()?.tasks(scope)?;
-        Ok(tasks
-            .into_iter()
-            .map(|(task, instruction_pointer, stack_pointer)| Self {
-                task,
-                instruction_pointer,
-                stack_pointer,
-            })
-            .collect())
+        Ok(tasks.into_iter().map(|[task, registers]| Self { task, registers }).collect())
     }
 }

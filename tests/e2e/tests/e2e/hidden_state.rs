@@ -147,6 +147,14 @@ fn directories_skip_and_repeat_no_entry() -> Result<()> {
 }
 
 #[test]
+fn poll_and_sleep_are_not_interrupted() -> Result<()> {
+    with_script("waits", include_str!("hidden_state/waits.py"), |cluster| {
+        migrate_twice(cluster)?;
+        dray_e2e::side_effects::take_and_delete_checkpoint(cluster, TASK)
+    })
+}
+
+#[test]
 fn tcp_md5_keys_block() -> Result<()> {
     const SCRIPT: &str = "
 with socket.create_server(('127.0.0.1', 1790)) as listener:

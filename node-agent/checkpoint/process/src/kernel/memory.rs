@@ -99,22 +99,18 @@ impl Programs {
 
         Ok(Self {
             read_word: bpf::load_callable(&read_word_program())?,
-            list_tasks: bpf::load(
-                &list_tasks_program(offset("pt_regs", "ip")?, offset("pt_regs", "sp")?),
-                iterator,
-            )?,
+            list_tasks: bpf::load(&list_tasks_program(), iterator)?,
         })
     }
 
-    /// Returns each thread's `task_struct`, and its instruction and stack pointers in user space.
-    pub(super) fn tasks(&self, scope: IteratorScope) -> io::Result<Vec<(Address, u64, u64)>> {
+    /// Returns each thread's `task_struct`, and the `pt_regs` with its registers in user space.
+    pub(super) fn tasks(&self, scope: IteratorScope) -> io::Result<Vec<[Address; 2]>> {
         let mut output = Vec::with_capacity(4096);
         bpf::iterate(self.list_tasks.as_fd(), scope)?.read_to_end(&mut output)?;
 
         let (words, _) = output.as_chunks();
         let (records, _) = words.as_chunks();
-        let records = records.iter().map(|record| record.map(u64::from_ne_bytes));
-        Ok(records.map(|[task, instruction, stack]| (Address(task), instruction, stack)).collect())
+        Ok(records.iter().map(|record| record.map(u64::from_ne_bytes).map(Address)).collect())
     }
 }
 
@@ -191,24 +187,21 @@ fn locate_value_program(map_fd: i32) -> Vec<u64> {
     ]
 }
 
-/// `if (task) seq_write(meta->seq, {task, task_pt_regs(task)->ip, task_pt_regs(task)->sp})`
-fn list_tasks_program(ip_offset: i16, sp_offset: i16) -> Vec<u64> {
+/// `if (task) seq_write(meta->seq, {task, task_pt_regs(task)})`
+fn list_tasks_program() -> Vec<u64> {
     const TASK_REGISTERS: i32 = 175;
     vec![
         insn(MOVE, 6, 1, 0, 0),
         insn(LOAD, 1, 6, 8, 0),
-        insn(IF_EQUAL, 1, 0, 12, 0),
-        insn(STORE, STACK, 1, -24, 0),
-        insn(CALL, 0, 0, 0, TASK_REGISTERS),
-        insn(LOAD, 1, 0, ip_offset, 0),
+        insn(IF_EQUAL, 1, 0, 9, 0),
         insn(STORE, STACK, 1, -16, 0),
-        insn(LOAD, 1, 0, sp_offset, 0),
-        insn(STORE, STACK, 1, -8, 0),
+        insn(CALL, 0, 0, 0, TASK_REGISTERS),
+        insn(STORE, STACK, 0, -8, 0),
         insn(LOAD, 1, 6, 0, 0),
         insn(LOAD, 1, 1, 0, 0),
         insn(MOVE, 2, STACK, 0, 0),
-        insn(ADD, 2, 0, 0, -24),
-        insn(SET, 3, 0, 0, 24),
+        insn(ADD, 2, 0, 0, -16),
+        insn(SET, 3, 0, 0, 16),
         insn(CALL, 0, 0, 0, bpf::SEQ_WRITE),
         insn(SET, 0, 0, 0, 0),
         insn(EXIT, 0, 0, 0, 0),

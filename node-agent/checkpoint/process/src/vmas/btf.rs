@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 /// The kernel's structs and functions that Dray's BPF programs refer to. Only these are kept in memory, because
 /// the whole BTF data takes several megabytes.
-const STRUCTS: [&str; 28] = [
+const STRUCTS: [&str; 29] = [
     "bpf_array",
     "bpf_iter_seq_task_common",
     "fdtable",
@@ -22,6 +22,7 @@ const STRUCTS: [&str; 28] = [
     "percpu_ref",
     "percpu_ref_data",
     "pt_regs",
+    "restart_block",
     "sem_undo",
     "sem_undo_list",
     "signal_struct",

@@ -1,0 +1,11 @@
+reader, writer = os.pipe()
+waits = [lambda: libc.poll(struct.pack("ihh", reader, 1, 0), 1, -1), lambda: libc.sleep(9999)]
+children = [os.fork() or os._exit(wait()) for wait in waits]
+threads = [threading.Thread(target=wait, daemon=True) for wait in waits]
+for thread in threads:
+    thread.start()
+pause("migratable")
+
+assert os.waitpid(-1, os.WNOHANG) == (0, 0) and all(thread.is_alive() for thread in threads)
+os.write(writer, b"x")
+assert os.wait() == (children[0], 1 << 8)
