@@ -103,7 +103,7 @@ enum Command {
         #[arg(long = "as", value_name = "NAME", default_value = "", hide_default_value = true)]
         as_workload: String,
         /// Restore a task with file locks or open databases although the new workload's files get other device
-        /// numbers. The copy may then corrupt its data
+        /// numbers. The copy may then corrupt its data. Sets migration.allowFileRenumbering in the new workload
         #[arg(long, requires = "as_workload")]
         allow_file_renumbering: bool,
         #[command(flatten)]

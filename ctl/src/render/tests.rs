@@ -281,6 +281,7 @@ fn checkpoint() -> wire::Checkpoint {
             content_bytes: 40 << 20,
             freeze: from_us(48_300),
             duration: from_us(2_310_000),
+            had_locks: false,
         }),
         holders: vec!["node-1".into(), "node-3".into()],
         ..Default::default()

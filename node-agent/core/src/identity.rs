@@ -62,7 +62,7 @@ pub struct FilesystemIdentity {
 /// Why files get other numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Renumbering {
-    #[error("both nodes run on one kernel")]
+    #[error("they are copied between nodes on one kernel")]
     SharedKernel,
     #[error("the device number {major}:{minor} is not available on the target")]
     Taken { major: u32, minor: u32 },
@@ -77,12 +77,12 @@ pub enum Renumbering {
 pub enum IdentityRefusal {
     #[error(
         "the task's files can't keep their identity, because {0}: choose another target, restart the task, or \
-         accept new numbers with --allow-file-renumbering"
+         accept new numbers with `clusterctl migrate --allow-file-renumbering`"
     )]
     Clash(Renumbering),
     #[error(
         "the task uses {file} with a lock or as a database, and its files would get other device or inode numbers, \
-         because {why}; that can corrupt data: accept it with --allow-file-renumbering, or with \
+         because {why}; that can corrupt data: accept it with `clusterctl migrate --allow-file-renumbering`, or with \
          `migration.allowFileRenumbering` in the manifest"
     )]
     Sensitive { file: String, why: Renumbering },

@@ -41,7 +41,7 @@ fn header(base: Option<&str>) -> CheckpointHeader {
 
 const TRAILER: CheckpointTrailer = CheckpointTrailer {
     at_ms: 5,
-    stats: CheckpointStats { memory_bytes: 1, content_bytes: 2, freeze_us: 3, took_us: 4 },
+    stats: CheckpointStats { memory_bytes: 1, content_bytes: 2, freeze_us: 3, took_us: 4, had_locks: false },
 };
 
 fn noise(seed: u64, bytes: usize) -> Bytes {

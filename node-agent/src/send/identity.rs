@@ -2,7 +2,7 @@
 
 use crate::instance::{InstanceContainer, volumes};
 use crate::machine::{Machine, kernel_id};
-use agent_core::identity::{ContainerIdentity, FileIdentity, FilesystemIdentity};
+use agent_core::identity::{ContainerIdentity, FileIdentity, FilesystemIdentity, Renumbering};
 use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::files::{TMPFS_INODE_MAX, TreeSender, list_inodes};
 use container_checkpoint::preflight::find_sensitive_file;
@@ -66,6 +66,14 @@ impl TaskFiles {
             find_sensitive_file(&pids, &devices).context("failed to inspect the task's open files")?;
         files.identity.sensitive_file = sensitive.map(|path| format!("{path:?}"));
         Ok(files)
+    }
+
+    /// Fails if the task depends on numbers that no target can keep.
+    pub(super) fn check_renumbering(&self, machine: &Machine) -> Result<()> {
+        if self.identity.mounts.is_none() {
+            self.identity.admit(machine.config.shares_kernel().then_some(Renumbering::SharedKernel))?;
+        }
+        Ok(())
     }
 
     /// Lists the inode numbers in the layers with these checksums.

@@ -155,12 +155,17 @@ fn find_blockers(
 ) -> Result<Vec<Blocker>> {
     let assignment = source.node.assignment();
     let inspect = if is_thorough { DumpCandidate::inspect } else { DumpCandidate::inspect_passively };
-    let mut report = inspect(machine, id)?.refusing_shared_locks(&assignment)?.report;
+    let DumpCandidate { mut report, files, .. } = inspect(machine, id)?.refusing_shared_locks(&assignment)?;
+
+    let policy = assignment.workloads.get(&id.task.workload).map(|workload| &workload.spec.migration);
+    if policy.is_some_and(|policy| !policy.allow_file_renumbering) {
+        files.check_renumbering(machine)?;
+    }
+
     report.blockers.extend(source.check_lowered_limits(id)?);
     // A dry run only warns about these.
     report.blockers.retain(|blocker| !blocker.is_exec() && !blocker.is_passing_fork());
 
-    let policy = assignment.workloads.get(&id.task.workload).map(|workload| &workload.spec.migration);
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let limit_ms = policy.map(|policy| {
         predicted_freeze_limit_ms(ms(policy.downtime_budget), policy.max_downtime.map(ms), policy.on_timeout)

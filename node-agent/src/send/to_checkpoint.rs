@@ -70,6 +70,7 @@ impl CheckpointJob<'_> {
         };
         let CheckpointJob { source, id, cancel, .. } = *self;
         let candidate = preflight(source, id, params, None).await.map_err(failed_while_running)?;
+        let had_locks = candidate.files.identity.sensitive_file.is_some();
         let writer = self.open(temp_file, &candidate, params).await.map_err(failed_while_running)?;
         let (stream, messages, responses) = MigrationStream::local(self.cancel);
         let writing = tokio::task::spawn_blocking(move || write(writer, messages, &responses));
@@ -94,7 +95,15 @@ impl CheckpointJob<'_> {
         let freeze_us = frozen_us(&stats).map_or(0, |frozen_us| unix_us().saturating_sub(frozen_us));
         let finished = async {
             let writer = writing.await.context("worker thread panicked")??;
-            self.finish(temp_file, writer, &stats, freeze_us).await
+            let at_ms = frozen_us(&stats).unwrap_or_default() / 1000;
+            let stats = CheckpointStats {
+                memory_bytes: stats.memory_bytes,
+                content_bytes: writer.content_bytes(),
+                freeze_us,
+                took_us: micros(self.began.elapsed()),
+                had_locks,
+            };
+            self.finish(temp_file, writer, stats, at_ms).await
         };
         let (file, stats) = finished.await.map_err(|cause| TransferFailure::new(cause, !leave_running))?;
         Ok(InstanceEvent::Captured { file, stats, frozen: !leave_running })
@@ -115,12 +124,14 @@ impl CheckpointJob<'_> {
         };
         let base_digest = self.assigned.subject.base.as_ref();
         let base_digest = base_digest.and_then(|base| self.source.checkpoints.digest(base));
+        let mut demand = candidate.requirements(&self.source.machine, self.id, params)?;
+        demand.identity.mounts = None;
         let header = CheckpointHeader {
             name: self.assigned.checkpoint.clone(),
             subject: self.assigned.subject.clone(),
             first_id: self.source.machine.root_id(self.assigned.subject.ip)?,
             base_digest,
-            needs: serde_json::to_value(candidate.requirements(&self.source.machine, self.id, params)?)?,
+            needs: serde_json::to_value(demand)?,
             capabilities: self.source.machine.current_info().capabilities,
             written_by: format!("dray {}", env!("CARGO_PKG_VERSION")),
         };
@@ -133,17 +144,9 @@ impl CheckpointJob<'_> {
         &self,
         path: &Path,
         writer: CheckpointWriter,
-        stats: &MigrationStats,
-        freeze_us: u64,
+        stats: CheckpointStats,
+        at_ms: u64,
     ) -> Result<(CheckpointFile, CheckpointStats)> {
-        let took_us = micros(self.began.elapsed());
-        let at_ms = frozen_us(stats).unwrap_or_default() / 1000;
-        let stats = CheckpointStats {
-            memory_bytes: stats.memory_bytes,
-            content_bytes: writer.content_bytes(),
-            freeze_us,
-            took_us,
-        };
         let (path, name) = (path.to_owned(), self.assigned.checkpoint.clone());
         self.source.machine.failpoint("checkpoint-written").await?;
         let finish = move |store: &CheckpointStore| {

@@ -51,10 +51,10 @@ pub(super) async fn preflight(
     let lowered_limit = source.check_lowered_limits(&id).map_err(rpc::internal)?;
     let mut findings: Vec<PreflightFinding> =
         inspection.blockers.iter().chain(&long_freeze).chain(&lowered_limit).map(finding).collect();
+    findings.extend(offer::query_target(machine, &target, &request.target_address, &inspection).await);
     if findings.iter().any(|finding| finding.severity() == Severity::Blocker) {
         source.rechecks.put(&id, ());
     }
-    findings.extend(offer::query_target(machine, &target, &request.target_address, &inspection).await);
     findings.extend(params.is_postcopy().then(|| postcopy_warning(params)));
     let known = source.history.costs(&task, counts, &target);
     let node_limit = machine.config.migration.bandwidth.map(|bandwidth| bandwidth.0);

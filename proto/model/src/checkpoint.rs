@@ -119,6 +119,8 @@ pub struct CheckpointStats {
     pub freeze_us: u64,
     /// Total time to take the checkpoint.
     pub took_us: u64,
+    /// Whether the task had file locks or open databases, which depend on device numbers.
+    pub had_locks: bool,
 }
 
 impl Checkpoint {

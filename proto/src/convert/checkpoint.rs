@@ -35,21 +35,30 @@ impl From<wire::CheckpointFile> for CheckpointFile {
 }
 
 impl From<CheckpointStats> for wire::CheckpointStats {
-    fn from(CheckpointStats { memory_bytes, content_bytes, freeze_us, took_us }: CheckpointStats) -> Self {
+    fn from(
+        CheckpointStats { memory_bytes, content_bytes, freeze_us, took_us, had_locks }: CheckpointStats,
+    ) -> Self {
         wire::CheckpointStats {
             memory_bytes,
             content_bytes,
             freeze: from_us(freeze_us),
             duration: from_us(took_us),
+            had_locks,
         }
     }
 }
 
 impl From<wire::CheckpointStats> for CheckpointStats {
     fn from(
-        wire::CheckpointStats { memory_bytes, content_bytes, freeze, duration }: wire::CheckpointStats,
+        wire::CheckpointStats { memory_bytes, content_bytes, freeze, duration, had_locks }: wire::CheckpointStats,
     ) -> Self {
-        CheckpointStats { memory_bytes, content_bytes, freeze_us: freeze.us(), took_us: duration.us() }
+        CheckpointStats {
+            memory_bytes,
+            content_bytes,
+            freeze_us: freeze.us(),
+            took_us: duration.us(),
+            had_locks,
+        }
     }
 }
 

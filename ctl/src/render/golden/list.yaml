@@ -466,6 +466,7 @@ items:
     contentBytes: 41943040
     freeze: 48ms 300us
     duration: 2s 310ms
+    hadLocks: false
   holders:
   - node-1
   - node-3
@@ -600,6 +601,7 @@ items:
     contentBytes: 41943040
     freeze: 48ms 300us
     duration: 2s 310ms
+    hadLocks: false
   holders: []
 - apiVersion: dray/v1
   kind: Image

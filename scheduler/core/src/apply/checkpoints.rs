@@ -379,11 +379,17 @@ pub(super) fn restore(
     as_workload: Option<&WorkloadName>,
     allow_file_renumbering: bool,
 ) -> OpResult {
-    let mut subject = restorable(state, name)?.subject.clone();
+    let checkpoint = restorable(state, name)?;
+    let mut subject = checkpoint.subject.clone();
     match as_workload {
         None => restore_in_place(state, name, &subject),
         Some(workload) => {
             subject.spec.migration.allow_file_renumbering |= allow_file_renumbering;
+            if checkpoint.stats.had_locks && !subject.spec.migration.allow_file_renumbering {
+                let problem = "the task had file locks or open databases, and a copy's files get other device numbers, \
+                    which can corrupt the copy's data; accept that with --allow-file-renumbering";
+                return Err(Refusal::invalid("as_workload", problem));
+            }
             restore_as(state, name, subject, workload)
         }
     }

@@ -34,6 +34,7 @@ fn copied_files_keep_their_inodes_and_locks_need_consent() -> Result<()> {
 
         let dry_run = cluster.ctl_output(&["migrate", TASK, "--dry-run"], b"")?;
         ensure!(!dry_run.status.success() && format!("{dry_run:?}").contains("/tmp/flock"), "{dry_run:?}");
+        crate::side_effects::wait_for_migratable(cluster, TASK, "no")?;
         let refused = cluster.wait_for_migration(&cluster.migrate(TASK, &nodes(cluster)?.1)?)?;
         ensure!(refused.failure.contains("--allow-file-renumbering"), "{refused:?}");
 
@@ -83,12 +84,12 @@ fn checkpoint_keeps_device_numbers_in_place_but_not_in_a_copy() -> Result<()> {
         check_unchanged(cluster, &before)?;
 
         let copy = ["checkpoint", "restore", "saved", "--wait", "--timeout", "60s", "--as"];
+        let refused = format!("{:?}", cluster.ctl_output(&[&copy[..], &["copy"]].concat(), b"")?);
+        ensure!(refused.contains("--allow-file-renumbering"), "{refused}");
+
         cluster.ctl(&[&copy[..], &["copy", "--allow-file-renumbering"]].concat())?;
         ensure!(numbers(cluster, "copy-0")?.inodes == before.inodes, "the copy has other inodes");
-
-        let refused = format!("{:?}", cluster.ctl_output(&[&copy[..], &["unasked"]].concat(), b"")?);
-        ensure!(refused.contains("--allow-file-renumbering"), "{refused}");
-        cluster.ctl(&["delete", "workload", "unasked", "--wait"]).map(drop)
+        Ok(())
     })
 }
 

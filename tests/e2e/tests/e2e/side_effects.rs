@@ -225,7 +225,7 @@ fn lower_limit_to_usage(cluster: &Cluster, task: &str) -> Result<()> {
     })
 }
 
-fn wait_for_migratable(cluster: &Cluster, task: &str, expected: &str) -> Result<()> {
+pub(crate) fn wait_for_migratable(cluster: &Cluster, task: &str, expected: &str) -> Result<()> {
     wait::until_ok("the column MIGRATABLE", WAIT_TIMEOUT, || {
         let table = cluster.ctl(&["get", "task", task])?;
         ensure!(table.split_whitespace().any(|word| word == expected), "{table}");
