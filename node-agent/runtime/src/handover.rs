@@ -11,26 +11,29 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use container_checkpoint::pages::MemfdOrigin;
 use container_checkpoint::verify::bound_sockets;
 use rustix::fs::{AtFlags, renameat, unlinkat};
+use serde::{Deserialize, Serialize};
 
 use crate::bundle::Bundle;
 use crate::overlay::as_owner;
 
-const PARKED_SUFFIX: &str = ".dray-parked";
-
-/// The source's side of the handover of a frozen container. Each step can be repeated after a crash.
-#[derive(Debug)]
+/// The handover of a frozen container, as its permit records it. Each step can be repeated after a crash.
+#[derive(Debug, Serialize, Deserialize)]
 pub struct Handover {
-    pub bundle: Bundle,
+    bundle: Bundle,
     /// The host PID of the container's init.
-    pub init: i32,
+    init: i32,
+    /// What the names of parked sockets end with. It is random, so that no other file has such a name.
+    suffix: String,
 }
 
 impl Handover {
@@ -40,56 +43,92 @@ impl Handover {
         writable_dir.join("handover")
     }
 
-    /// Allows the target to restore the container, which must have been dumped.
-    pub fn begin(&self) -> io::Result<()> {
-        dray_linux::file::replace_file(&Self::permit(&self.bundle.writable_dir), &[])?;
+    /// Allows the target to restore a container, which must have been dumped.
+    pub fn begin(bundle: Bundle, init: i32) -> io::Result<()> {
+        let handover =
+            Self { bundle, init, suffix: format!(".dray-{:x}", RandomState::new().hash_one(init)) };
+        dray_linux::file::replace_file(&handover.own_permit(), &serde_json::to_vec(&handover)?)?;
 
-        for (dir, name) in self.sockets()? {
+        for (dir, name) in handover.sockets()? {
             let mut parked = name.clone();
-            parked.push(PARKED_SUFFIX);
-            as_owner(self.bundle.root_id(), || renameat(&dir, &name, &dir, &parked))?;
+            parked.push(&handover.suffix);
+            as_owner(handover.bundle.root_id(), || renameat(&dir, &name, &dir, &parked))?;
         }
         Ok(())
+    }
+
+    /// Returns the handover that a permit is for, or `None` if that has ended or never begun.
+    pub fn of(permit: &Path) -> io::Result<Option<Self>> {
+        match fs::read(permit) {
+            Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(None),
+            read => Ok(Some(serde_json::from_slice(&read?)?)),
+        }
+    }
+
+    /// Keeps a handover from being rolled back while the returned file is open.
+    ///
+    /// # Errors
+    /// Fails if the permit is gone or locked.
+    pub fn lock(permit: &Path) -> io::Result<File> {
+        let permit = File::open(permit)?;
+        permit.try_lock()?;
+        if permit.metadata()?.nlink() == 0 { Err(io::ErrorKind::NotFound.into()) } else { Ok(permit) }
     }
 
     /// Takes the container's files back, so that it can be thawed.
     ///
     /// # Errors
-    /// Fails with `WouldBlock` while the target's CRIU is at work.
+    /// Fails with `WouldBlock` while the target is changing files.
     pub fn roll_back(&self) -> io::Result<()> {
-        let permit = Self::permit(&self.bundle.writable_dir);
-        let _locked = lock_permit(&permit)?;
+        let _locked = Self::lock(&self.own_permit())?;
 
         for (dir, parked) in self.sockets()? {
-            if let Some(name) = unparked(&parked) {
+            if let Some(name) = self.unparked(&parked) {
                 as_owner(self.bundle.root_id(), || renameat(&dir, &parked, &dir, name))?;
             }
         }
-        fs::remove_file(permit)
+        self.remove_stand_ins()?;
+        fs::remove_file(self.own_permit())
     }
 
     /// Removes the parked sockets of a container that will never run again.
     pub fn remove_parked_sockets(&self) -> io::Result<()> {
         for (dir, name) in self.sockets()? {
-            if unparked(&name).is_some() {
+            if self.unparked(&name).is_some() {
                 as_owner(self.bundle.root_id(), || unlinkat(&dir, &name, AtFlags::empty()))?;
             }
         }
         Ok(())
     }
 
+    /// Kills the original after the commit, which releases its locks, and ends the handover.
+    pub fn release_locks(&self) -> io::Result<()> {
+        self.bundle.cgroup.kill_all().map_err(io::Error::other)?;
+        fs::remove_file(self.own_permit())
+    }
+
+    /// Removes the names that the target has given to its copies of deleted files.
+    fn remove_stand_ins(&self) -> io::Result<()> {
+        for filesystem in self.bundle.filesystems() {
+            for entry in fs::read_dir(&filesystem.files)?.flatten() {
+                if entry.file_name().as_bytes().starts_with(MemfdOrigin::STAND_IN_PREFIX.as_bytes()) {
+                    // The container must be thawed even if it has put a directory there.
+                    let _removed = fs::remove_file(filesystem.mount.join(entry.file_name()));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn own_permit(&self) -> PathBuf {
+        Self::permit(&self.bundle.writable_dir)
+    }
+
     fn sockets(&self) -> io::Result<Vec<(OwnedFd, OsString)>> {
         bound_sockets(self.init, &self.bundle.cgroup.pids().map_err(io::Error::other)?)
     }
-}
 
-/// Locks a permit that still exists.
-pub(crate) fn lock_permit(path: &Path) -> io::Result<File> {
-    let permit = File::open(path)?;
-    permit.try_lock()?;
-    if permit.metadata()?.nlink() == 0 { Err(io::ErrorKind::NotFound.into()) } else { Ok(permit) }
-}
-
-fn unparked(name: &OsStr) -> Option<&OsStr> {
-    name.as_bytes().strip_suffix(PARKED_SUFFIX.as_bytes()).map(OsStr::from_bytes)
+    fn unparked<'a>(&self, name: &'a OsStr) -> Option<&'a OsStr> {
+        name.as_bytes().strip_suffix(self.suffix.as_bytes()).map(OsStr::from_bytes)
+    }
 }

@@ -10,7 +10,7 @@ use agent_core::identity::{ContainerIdentity, FileIdentity, Renumbering, SourceM
 use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::manifest::DumpManifest;
 use container_checkpoint::pages::{MEMFDS_MAX, MemfdKind, SealedStore};
-use container_runtime::Bundle;
+use container_runtime::{Bundle, Handover};
 use container_volume::{CHOSEN_MINORS, LoopDevice};
 use dray_linux::inodes::{create_unnamed, skip_reserved_inodes};
 use dray_linux::mount::link_across_mounts;
@@ -40,8 +40,8 @@ pub(super) struct IncomingFilesystems {
     pub(super) renumbering: Option<Renumbering>,
     containers: Vec<(InstanceContainer, Bundle)>,
     loop_devices: BTreeMap<String, LoopDevice>,
-    /// Whether these are the source's own mounts.
-    is_taken_over: bool,
+    /// The containers' permits, if these are the source's own mounts.
+    permits: Vec<PathBuf>,
 }
 
 /// Unnamed files for the task's large deleted files, by container and mount point. They are created
@@ -121,12 +121,13 @@ impl IncomingFilesystems {
 
     /// Takes over the file systems of a source on this kernel. No files follow.
     pub(super) fn take_over(machine: &Machine, id: &InstanceId, mounts: &SourceMounts) -> Result<Self> {
-        let mut new = IncomingFilesystems { is_taken_over: true, ..IncomingFilesystems::default() };
+        let mut new = IncomingFilesystems::default();
 
         for member in list_containers(machine, id)? {
             let Some(dir) = mounts.containers.get(&member.number) else { continue };
             let bundle = machine.bundle(&member)?;
             machine.runtime.take_over_filesystems(&bundle, mounts.owner, dir)?;
+            new.permits.push(Handover::permit(dir));
 
             for own in bundle.filesystems() {
                 new.spares.0.lock().insert((member.number, own.destination), Spares::CreatedIn(own.files));
@@ -157,7 +158,7 @@ impl IncomingFilesystems {
 
     /// Fails if the numbers change, and the task has taken a lock since its source inspected it.
     pub(super) fn check_late_locks(&self, machine: &Machine, identity: &FileIdentity) -> Result<()> {
-        if self.is_taken_over {
+        if !self.permits.is_empty() {
             return Ok(());
         }
 
@@ -177,6 +178,9 @@ impl IncomingFilesystems {
         machine: &Machine,
         memory: &BTreeMap<u32, SealedStore>,
     ) -> Result<()> {
+        let locks: io::Result<Vec<_>> = self.permits.iter().map(|permit| Handover::lock(permit)).collect();
+        let locks = locks.context("the source has taken its files back")?;
+
         for (member, bundle) in &self.containers {
             for memfd in memory.get(&member.number).into_iter().flat_map(|store| &store.memfds) {
                 let MemfdKind::Deleted { mount } = &memfd.origin.kind else { continue };
@@ -195,7 +199,9 @@ impl IncomingFilesystems {
             );
             machine.runtime.complete_filesystems(bundle)?;
         }
-        Ok(())
+
+        // Closing isn't enough while a child process, between fork and exec, has the descriptors too.
+        Ok(locks.iter().try_for_each(File::unlock)?)
     }
 
     /// Syncs the received volumes to disk and mounts them. Data that the task fsynced on the source must

@@ -11,7 +11,9 @@ use agent_core::InstanceEvent;
 use anyhow::{Context as _, Result, bail};
 use container_checkpoint::files::sync;
 use container_checkpoint::loopback;
-use container_runtime::{Adopted, Container, ContainerPhase, ProcessHandle, RestoreHook, ShimEvent};
+use container_runtime::{
+    Adopted, Container, ContainerPhase, Handover, ProcessHandle, RestoreHook, ShimEvent,
+};
 use dray_linux::clock::unix_us;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
@@ -24,7 +26,7 @@ use tokio::time::timeout;
 /// Timeout for a restored container to reach the running state after it is told to resume.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for a source on this kernel to say that it has released its file locks, and the
-/// interval at which to look. A source that has rebooted says nothing.
+/// interval at which to look. If its agent is down or cut off, this node then kills the original.
 const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Delay between attempts to connect a container to the network.
@@ -141,6 +143,10 @@ fn take_locks(machine: &Machine, id: &InstanceId) -> Result<()> {
 
         while permit.exists() && Instant::now() < deadline {
             std::thread::sleep(LOCK_POLL_INTERVAL);
+        }
+        if let Some(handover) = Handover::of(&permit)? {
+            // Taking the locks shows whether this has worked.
+            let _released = handover.remove_parked_sockets().and(handover.release_locks());
         }
         container.take_locks()?;
     }

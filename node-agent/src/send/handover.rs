@@ -1,17 +1,31 @@
 //! The source's part in handing a task's mounts over to a node on the same kernel ([`Handover`]).
 
-use crate::files::remove_file;
-use crate::instance::{InstanceContainer, active_containers, volumes, writable_dir};
+use crate::instance::{active_containers, volumes, writable_dir};
 use crate::machine::Machine;
 use agent_core::identity::SourceMounts;
 use anyhow::{Context as _, Result};
 use container_checkpoint::locks::{HeldLock, LockKind, held_locks};
 use container_runtime::Handover;
+use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 
 /// Describes a task's mounts, if this node may hand them over.
-pub(super) fn offer(machine: &Machine, id: &InstanceId) -> Result<Option<SourceMounts>> {
+pub(super) fn offer(
+    machine: &Machine,
+    id: &InstanceId,
+    task: &TaskAssignment,
+) -> Result<Option<SourceMounts>> {
     if !machine.config.hand_over_mounts {
+        return Ok(None);
+    }
+    // The source's copy may become the replica, and so must be a file of its own.
+    if task
+        .template
+        .containers
+        .iter()
+        .flat_map(|container| &container.volumes)
+        .any(|volume| volume.replicas > 1)
+    {
         return Ok(None);
     }
     // The restore would break a lease by opening its file.
@@ -30,8 +44,10 @@ pub(super) fn offer(machine: &Machine, id: &InstanceId) -> Result<Option<SourceM
 /// Allows the target to restore a dumped task on its mounts.
 pub(super) fn begin(machine: &Machine, id: &InstanceId) -> Result<()> {
     for member in active_containers(machine, id)? {
-        let handover = of_container(machine, &member)?.context("the container has exited")?;
-        handover.begin().context("failed to hand the container's mounts over")?;
+        let init =
+            machine.last_state(&member)?.and_then(|state| state.init).context("the container has exited")?;
+        Handover::begin(machine.bundle(&member)?, init.pid)
+            .context("failed to hand the container's mounts over")?;
     }
     Ok(())
 }
@@ -60,9 +76,8 @@ pub(super) fn holds_locks(machine: &Machine, id: &InstanceId) -> Result<bool> {
 
 /// Kills the task, which releases its locks, and tells the target.
 pub(super) fn release_locks(machine: &Machine, id: &InstanceId) -> Result<()> {
-    for member in active_containers(machine, id)? {
-        machine.cgroup(&member).kill_all()?;
-        remove_file(&Handover::permit(&writable_dir(machine, &member)))?;
+    for handover in begun(machine, id)? {
+        handover.release_locks()?;
     }
     Ok(())
 }
@@ -70,18 +85,9 @@ pub(super) fn release_locks(machine: &Machine, id: &InstanceId) -> Result<()> {
 fn begun(machine: &Machine, id: &InstanceId) -> Result<Vec<Handover>> {
     let mut handovers = Vec::new();
     for member in active_containers(machine, id)? {
-        if Handover::permit(&writable_dir(machine, &member)).exists() {
-            handovers.extend(of_container(machine, &member)?);
-        }
+        handovers.extend(Handover::of(&Handover::permit(&writable_dir(machine, &member)))?);
     }
     Ok(handovers)
-}
-
-/// Returns `None` if the container has exited.
-fn of_container(machine: &Machine, member: &InstanceContainer) -> Result<Option<Handover>> {
-    let state = machine.last_state(member)?.filter(|state| state.exit.is_none());
-    let Some(init) = state.and_then(|state| state.init) else { return Ok(None) };
-    Ok(Some(Handover { bundle: machine.bundle(member)?, init: init.pid }))
 }
 
 fn locks(machine: &Machine, id: &InstanceId) -> Result<Vec<HeldLock>> {

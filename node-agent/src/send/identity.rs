@@ -46,7 +46,6 @@ impl TaskFiles {
     ) -> Result<Self> {
         let mut files = TaskFiles::default();
         files.identity.kernel = kernel_id()?;
-        files.identity.mounts = super::handover::offer(machine, id)?;
 
         for (name, local) in volumes(machine, id)?.into_iter().filter(|(_, local)| local.is_mounted()) {
             let device = stat(local.mount_point())?.st_dev;

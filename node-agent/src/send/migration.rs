@@ -166,7 +166,7 @@ pub(super) async fn preflight(
             // A checkpoint leaves these to CRIU.
             candidate.report.ghost_bytes += candidate.report.deleted_bytes + candidate.report.huge_bytes;
         } else {
-            candidate = candidate.refusing_shared_locks(&assignment)?;
+            candidate = candidate.for_migration(machine, &assignment)?;
         }
         // Clear leftovers of an earlier dump before the free space is measured.
         candidate.clear_dumps()?;

@@ -155,7 +155,8 @@ fn find_blockers(
 ) -> Result<Vec<Blocker>> {
     let assignment = source.node.assignment();
     let inspect = if is_thorough { DumpCandidate::inspect } else { DumpCandidate::inspect_passively };
-    let DumpCandidate { mut report, files, .. } = inspect(machine, id)?.refusing_shared_locks(&assignment)?;
+    let DumpCandidate { mut report, files, .. } =
+        inspect(machine, id)?.for_migration(machine, &assignment)?;
 
     let policy = assignment.workloads.get(&id.task.workload).map(|workload| &workload.spec.migration);
     if policy.is_some_and(|policy| !policy.allow_file_renumbering) {

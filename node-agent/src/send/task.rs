@@ -89,11 +89,16 @@ impl DumpCandidate {
         Ok(main)
     }
 
-    /// Makes file locks on the task's shared paths blockers, in the report and at the freeze. A
-    /// checkpoint doesn't need this, because its restore comes later.
-    pub(crate) fn refusing_shared_locks(mut self, assignment: &Assignment) -> Result<DumpCandidate> {
+    /// Adds what a checkpoint doesn't need: the offer of the task's mounts, and file locks on shared
+    /// paths as blockers, in the report and at the freeze.
+    pub(crate) fn for_migration(
+        mut self,
+        machine: &Machine,
+        assignment: &Assignment,
+    ) -> Result<DumpCandidate> {
         let id = self.member.instance.clone();
         let task = assignment.tasks.get(&id.task).context("the task is not assigned to this node")?;
+        self.files.identity.mounts = super::handover::offer(machine, &id, task)?;
 
         for (member, container) in InstanceContainer::containers(&id, task) {
             let one = match self.sidecars.iter_mut().find(|one| one.member.number == member.number) {

@@ -124,8 +124,7 @@ impl CheckpointJob<'_> {
         };
         let base_digest = self.assigned.subject.base.as_ref();
         let base_digest = base_digest.and_then(|base| self.source.checkpoints.digest(base));
-        let mut demand = candidate.requirements(&self.source.machine, self.id, params)?;
-        demand.identity.mounts = None;
+        let demand = candidate.requirements(&self.source.machine, self.id, params)?;
         let header = CheckpointHeader {
             name: self.assigned.checkpoint.clone(),
             subject: self.assigned.subject.clone(),

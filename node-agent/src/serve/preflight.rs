@@ -85,7 +85,7 @@ fn inspect(
     id: &InstanceId,
     params: MigrationParams,
 ) -> Result<Inspection> {
-    let candidate = DumpCandidate::inspect(machine, id)?.refusing_shared_locks(assignment)?;
+    let candidate = DumpCandidate::inspect(machine, id)?.for_migration(machine, assignment)?;
     let blockers = candidate.blockers(machine, params)?;
     let demand = candidate.requirements(machine, id, params)?;
     Ok(Inspection { report: candidate.report, blockers, demand })

@@ -28,7 +28,7 @@ use super::create::prepare_cgroup;
 use super::output::{ContainerEnds, ContainerIo};
 use super::{Shim, log_error, log_failure};
 use crate::bundle::ContainerRole;
-use crate::handover::lock_permit;
+use crate::handover::Handover;
 use crate::namespaces::{idmap_namespace, unshare_mounts};
 use crate::pidfd::ProcessHandle;
 use crate::protocol::{Refusal, RestoreParams, ShimEvent, refused};
@@ -49,7 +49,7 @@ pub(super) struct PendingRestore {
     images: PathBuf,
 }
 
-/// The target's side of a [`crate::Handover`].
+/// The target's side of a [`Handover`].
 #[derive(Debug)]
 pub(super) struct SharedFiles {
     permit: PathBuf,
@@ -122,7 +122,7 @@ impl Shim {
     /// Keeps the source from rolling back a handover until [`Self::unlock_shared_files`].
     fn lock_shared_files(&mut self, images: &Path) -> HookResult {
         let Some(shared) = &mut self.shared else { return Ok(()) };
-        let locked = lock_permit(&shared.permit)
+        let locked = Handover::lock(&shared.permit)
             .map_err(|_| HookRefusal::because("the source has taken its files back"))?;
 
         shared.locked = Some(locked);

@@ -3,7 +3,7 @@ import fcntl, hashlib, os, select, socket, stat
 
 HOMES = ["/tmp", "/dev/shm", "/data"]
 LIBRARY = os.path.dirname(os.__file__)
-listeners, locked, fifos = [], [], []
+listeners, locked, fifos, large = [], [], [], []
 
 open("/etc/passwd", "a").write("\n")
 os.rename("/etc/group", "/tmp/group"), os.link("/tmp/group", "/etc/group")
@@ -20,6 +20,8 @@ for home in HOMES:
     for name, lock in ("flock", fcntl.flock), ("lockf", fcntl.lockf):
         locked.append(open(f"{home}/{name}", "w"))
         lock(locked[-1], fcntl.LOCK_EX)
+    large.append(open(f"{home}/large", "wb", 0))
+    large[-1].write(b"x" * (4 << 20)), os.unlink(f"{home}/large")
     os.mkfifo(f"{home}/fifo")
     fifos.append(os.open(f"{home}/fifo", os.O_RDWR))
     os.write(fifos[-1], b"once")
@@ -36,6 +38,7 @@ def report():
 
     paths = [f"{parent}/{name}" for top in [*HOMES, "/etc", "/usr/bin"] for parent, dirs, files in os.walk(top) for name in dirs + files]
     files = {path: os.lstat(path) for path in ["/", *sorted(paths)]}
+    assert not any(name.startswith(".dray-deleted") for name in os.listdir("/"))
     inodes = [(path, stat.S_ISSOCK(file.st_mode) or file.st_ino) for path, file in files.items()]
     devices = list(dict.fromkeys(file.st_dev for file in files.values()))
     return f"{len(files)} {hashlib.sha256(repr(inodes).encode()).hexdigest()} on {devices}"

@@ -122,10 +122,32 @@ fn handed_over_mounts_survive_commits_rollbacks_and_crashes() -> Result<()> {
         }
 
         let (source, target) = nodes(cluster)?;
-        cluster.migrate_and_wait(TASK, &target)?;
+        let paused = cluster.failpoint(&target, FaultPoint::TargetRestored, FaultAction::Pause)?;
+        cluster.migrate(TASK, &target)?;
+        paused.wait_reached()?;
+        cluster.kill(&source)?;
+        drop(paused);
+        check_unchanged(cluster, &before).context("without the source's agent")?;
+
         cluster.ctl(&["local", "reboot", &source])?;
         cluster.up()?;
         check_unchanged(cluster, &before)
+    })
+}
+
+#[test]
+fn replicated_volume_is_copied_instead_of_handed_over() -> Result<()> {
+    with_handover("twofiles", TWO_NODES, |cluster| {
+        let volume =
+            "volumes: [{ name: data, mountPath: /data, size: 16Mi, replicas: 2 }]\n        resources:";
+        cluster.import("busybox")?;
+        cluster
+            .apply(&dray_e2e::manifest::shell("files", 1, "exec sleep 9999").replace("resources:", volume))?;
+        cluster.wait_running(TASK)?;
+
+        let plan = cluster.ctl(&["migrate", TASK, "--dry-run"])?;
+        ensure!(plan.contains("copied"), "{plan}");
+        Ok(())
     })
 }
 

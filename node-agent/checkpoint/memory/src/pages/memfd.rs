@@ -62,6 +62,9 @@ struct Allocator {
 }
 
 impl MemfdOrigin {
+    /// What each [`Self::stand_in`] starts with.
+    pub const STAND_IN_PREFIX: &str = ".dray-deleted-";
+
     pub(crate) fn id(&self) -> [u64; 2] {
         [self.device, self.inode]
     }
@@ -76,7 +79,7 @@ impl MemfdOrigin {
 
     /// The name that a deleted file has in the root of its mount, from the end of the transfer until CRIU has opened it.
     pub fn stand_in(&self) -> String {
-        format!(".dray-deleted-{:x}-{:x}", self.device, self.inode)
+        format!("{}{:x}-{:x}", Self::STAND_IN_PREFIX, self.device, self.inode)
     }
 }
 
