@@ -37,6 +37,10 @@ const JOURNAL: &str = "size=4,location=0";
 /// Space for the journal, and for the metadata that doesn't grow with the capacity.
 const OVERHEAD_BYTES: u64 = 16 << 20;
 
+/// Each layer of an image counts its inodes from a number between this and twice this. overlayfs puts
+/// the layer into the upper half of `st_ino`, but CRIU compares only the lower half.
+const IMAGE_INODE_MIN: u64 = 1 << 22;
+
 /// Keeps the image within 32-bit block and inode numbers.
 const CAPACITY_BYTES_MAX: u64 = 8 << 40;
 
@@ -89,9 +93,14 @@ impl LayerDisk {
         let hex = format!("{id:032x}");
         let uuid = [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-");
 
-        self.format(capacity_bytes, &["-i", "4096", "-U", &uuid])?;
+        let skipped_bytes = 2 * IMAGE_INODE_MIN * BLOCK_BYTES;
+        self.format(capacity_bytes.saturating_add(skipped_bytes), &["-i", "4096", "-U", &uuid])?;
         // `seal` makes the layer durable, so the journal needn't flush the disk for each transaction.
-        self.mount_new("nobarrier")
+        self.mount_new("nobarrier")?;
+
+        self.limit(capacity_bytes.max(BLOCK_BYTES))?;
+        let offset = u64::try_from(id % u128::from(IMAGE_INODE_MIN)).unwrap_or(0);
+        Ok(self.number_from(IMAGE_INODE_MIN + offset)?)
     }
 
     /// Creates and mounts an empty writable layer with somewhat more than `capacity_bytes` of space.

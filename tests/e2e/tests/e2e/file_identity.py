@@ -40,6 +40,7 @@ def report():
     files = {path: os.lstat(path) for path in ["/", *sorted(paths)]}
     assert not any(name.startswith(".dray-deleted") for name in os.listdir("/"))
     inodes = [(path, stat.S_ISSOCK(file.st_mode) or file.st_ino) for path, file in files.items()]
+    assert len({(file.st_dev, file.st_ino % 2**32) for file in files.values()}) == len({file[1:3] for file in files.values()})
     devices = list(dict.fromkeys(file.st_dev for file in files.values()))
     return f"{len(files)} {hashlib.sha256(repr(inodes).encode()).hexdigest()} on {devices}"
 
