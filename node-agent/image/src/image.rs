@@ -11,6 +11,9 @@ use crate::healthcheck::Healthcheck;
 use crate::manifest::{ManifestOrIndex, Platform, PlatformError};
 use crate::store::ImageStore;
 
+/// overlayfs's `OVL_MAX_STACK`. Each layer takes a loop device.
+const LAYERS_MAX: usize = 500;
+
 /// Maximum size of a container image's manifest or config. Real ones are small, so anything larger is an
 /// attack or a mistake.
 pub const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
@@ -85,6 +88,8 @@ pub enum ImageError {
     /// The container image's manifest and config list different numbers of layers.
     #[error("manifest {digest} lists {layers} layers, but its config lists {diff_ids}")]
     LayerCount { digest: Digest, layers: usize, diff_ids: usize },
+    #[error("image {digest} has more than {LAYERS_MAX} layers, which overlayfs can't stack")]
+    TooManyLayers { digest: Digest },
 }
 
 impl ImageStore {
@@ -166,6 +171,9 @@ fn pair_layers(
 ) -> Result<Vec<Layer>, ImageError> {
     let diff_ids = configuration.rootfs().diff_ids();
     let layers = manifest.layers();
+    if layers.len() > LAYERS_MAX {
+        return Err(ImageError::TooManyLayers { digest: digest.clone() });
+    }
     if layers.len() != diff_ids.len() {
         let (layers, diff_ids) = (layers.len(), diff_ids.len());
         return Err(ImageError::LayerCount { digest: digest.clone(), layers, diff_ids });

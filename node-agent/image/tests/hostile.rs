@@ -157,6 +157,15 @@ fn archive_bomb_stops_at_limit() {
 }
 
 #[test]
+fn enforces_layer_limit() {
+    let layers = (0..501).map(|number| Tar::new().file(&number.to_string(), b"").finish()).collect();
+    let archive = TestImage::plain("deep:1", layers).oci_archive();
+
+    let result = TestStore::new().store.import(&archive[..], &ImportOptions::default());
+    assert!(format!("{result:?}").contains("TooManyLayers"), "{result:?}");
+}
+
+#[test]
 fn enforces_entry_limit() {
     let test = TestStore::new();
     let layer = (0..11).fold(Tar::new(), |tar, n| tar.file(&format!("f{n}"), b"")).finish();

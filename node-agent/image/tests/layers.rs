@@ -19,6 +19,18 @@ fn unpack(layer: Tar) -> (TestStore, PathBuf) {
     (test, root)
 }
 
+/// Checkpoints depend on this numbering, so it must not change.
+#[test]
+fn inodes_follow_the_order_of_the_archive_on_every_node() {
+    let inodes = || {
+        let (_test, root) = unpack(Tar::new().file("z", b"").file("d/b", b"").file("a", b""));
+        ["z", "d", "d/b", "a"].map(|path| fs::metadata(root.join(path)).expect("stat").ino())
+    };
+
+    let first = inodes()[0];
+    assert_eq!(inodes(), [first, first + 1, first + 2, first + 3]);
+}
+
 fn is_whiteout(path: &Path) -> bool {
     let metadata = fs::symlink_metadata(path).expect("whiteout");
     metadata.file_type().is_char_device() && metadata.rdev() == makedev(0, 0)

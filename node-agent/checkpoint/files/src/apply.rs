@@ -81,7 +81,7 @@ impl<'a> RoundApplier<'a> {
     pub(super) fn apply_record(&mut self, record: TreeRecord<'_>) -> Result<Option<End>, TreeApplyError> {
         match record {
             TreeRecord::Start(_) => return invalid_stream("duplicate start record"),
-            TreeRecord::Reserve(entry) => self.numbering.reserve(&entry)?,
+            TreeRecord::Reserve(entry) => self.numbering.reserve(&entry, self.max_bytes)?,
             TreeRecord::Remove(remove) => self.remove(&remove)?,
             TreeRecord::Entry(entry) => self.entry(entry)?,
             TreeRecord::Block(block) => self.block(&block)?,

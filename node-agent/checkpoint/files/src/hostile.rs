@@ -5,6 +5,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 
 use proptest::prelude::*;
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use tempfile::TempDir;
 
 use crate::frame::FrameWriter;
@@ -59,6 +60,20 @@ fn check_entries(entries: Vec<Entry>, expected: &str) {
     let error = apply_expecting_error(&after_root(entries));
     let cause = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
     assert!(format!("{error} {cause}").contains(expected), "{error} {cause}");
+}
+
+#[test]
+fn reserved_inodes_count_against_the_size_limit() {
+    let tmpfs = TempDir::new().unwrap();
+    mount("tmpfs", tmpfs.path(), "tmpfs", MountFlags::empty(), None).unwrap();
+    let receiver = TreeReceiver::open(tmpfs.path());
+    unmount(tmpfs.path(), UnmountFlags::DETACH).unwrap();
+
+    let reserves =
+        (100..200).map(|inode| TreeRecord::Reserve(Entry { inode, ..entry(EntryKind::File, "a") }));
+    let mut receiver = receiver.unwrap().keeping_inodes().unwrap().with_max_bytes(10 << 10);
+    let result = receiver.apply(&stream([start()].into_iter().chain(reserves).collect())[..]);
+    assert!(matches!(result, Err(TreeApplyError::TooLarge { .. })), "{result:?}");
 }
 
 #[test]

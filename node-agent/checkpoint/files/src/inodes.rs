@@ -9,9 +9,11 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
+use std::hash::{BuildHasher, RandomState};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use dray_linux::inodes::{FIRST_CONTAINER_INODE, InodeGoal, LOWEST_INODE, create_unnamed};
@@ -29,7 +31,12 @@ use crate::scan::{entry_from_stat, kind_of};
 /// The highest inode number that a tmpfs is counted up to. A number takes 2 to 8 µs.
 pub const TMPFS_INODE_MAX: u64 = 4 << 20;
 
-const STAGING_DIR: &str = ".dray-inodes";
+/// The kernel's memory for an inode of a tmpfs.
+const TMPFS_INODE_BYTES: u64 = 1 << 10;
+
+/// The name is random, so that no received file has it.
+static STAGING_DIR: LazyLock<String> =
+    LazyLock::new(|| format!(".dray-{:x}", RandomState::new().hash_one(0)));
 
 /// How often, and at which interval, ext4 is asked for a number. It frees a deleted file's only after
 /// writeback, or a child process between fork and exec, has let go of the file.
@@ -48,6 +55,8 @@ pub(super) enum Numbering {
         staging: OwnedFd,
         /// The last number that the tmpfs has given out.
         highest: u64,
+        /// The memory that the reserved inodes take.
+        reserved_bytes: u64,
     },
 }
 
@@ -59,19 +68,24 @@ impl Numbering {
         }
 
         let failed = |cause| failed("create", STAGING_DIR.as_bytes(), cause);
-        mkdirat(root.fd(), STAGING_DIR, Mode::RWXU).map_err(failed)?;
-        let staging = root.directory(Path::new(STAGING_DIR)).map_err(failed)?;
+        mkdirat(root.fd(), &*STAGING_DIR, Mode::RWXU).map_err(failed)?;
+        let staging = root.directory(Path::new(&*STAGING_DIR)).map_err(failed)?;
         let highest = fstat(&staging).map_err(failed)?.st_ino;
-        Ok(Self::Tmpfs { staging, highest })
+        Ok(Self::Tmpfs { staging, highest, reserved_bytes: 0 })
     }
 
     /// Creates an inode of a tmpfs for later use.
-    pub(super) fn reserve(&mut self, entry: &Entry) -> Result<(), TreeApplyError> {
-        let Self::Tmpfs { staging, highest } = self else {
+    pub(super) fn reserve(&mut self, entry: &Entry, max_bytes: u64) -> Result<(), TreeApplyError> {
+        let Self::Tmpfs { staging, highest, reserved_bytes } = self else {
             return invalid_stream("unexpected reservation of an inode");
         };
         if entry.inode <= *highest || entry.inode > TMPFS_INODE_MAX {
             return Err(unavailable(entry));
+        }
+
+        *reserved_bytes += TMPFS_INODE_BYTES + entry.target.len() as u64;
+        if *reserved_bytes > max_bytes {
+            return Err(TreeApplyError::TooLarge { max_bytes });
         }
 
         for _ in *highest + 1..entry.inode {
