@@ -14,7 +14,7 @@ use std::time::Duration;
 pub(crate) const ENVIRONMENT_STEP: &str = "the VM runs Debian's stock kernel, systemd and cgroup v2 only";
 
 /// The steps of the single-VM tier, in order.
-pub const STEPS: [TestStep; 6] = [
+pub const STEPS: [TestStep; 7] = [
     TestStep { name: ENVIRONMENT_STEP, run: check_environment },
     TestStep { name: "clusterctl doctor finds all runtime requirements", run: check_host_setup },
     TestStep { name: "the kernel crates' own tests pass on this kernel", run: kernel_tests },
@@ -27,6 +27,7 @@ pub const STEPS: [TestStep; 6] = [
         run: encrypts_and_filters,
     },
     TestStep { name: "volumes migrate, and cgroup v2 limits their I/O", run: limits_io },
+    TestStep { name: "state that only this kernel's structs show is carried", run: carries_hidden_state },
 ];
 
 /// Timeout for one test binary.
@@ -127,6 +128,15 @@ fn encrypts_and_filters(lab: &mut VmTestEnv) -> Result<String> {
 fn limits_io(lab: &mut VmTestEnv) -> Result<String> {
     let output = end_to_end(lab, "", "io_limits::")?;
     ensure!(output.contains("1 passed"), "the I/O limits test didn't run:\n{output}");
+    Ok(String::new())
+}
+
+fn carries_hidden_state(lab: &mut VmTestEnv) -> Result<String> {
+    for test in ["poll_and_sleep", "semaphore"] {
+        let output = end_to_end(lab, "", &format!("hidden_state::{test}"))?;
+        ensure!(output.contains("1 passed"), "{test} didn't run:\n{output}");
+        println!("vm:         {test}");
+    }
     Ok(String::new())
 }
 
