@@ -14,11 +14,13 @@
 //! It sends the netlink messages directly, because running the `nft` binary would add to the freeze time. TCP
 //! retransmits the dropped packets.
 
+use std::hash::{BuildHasher, RandomState};
 use std::os::fd::OwnedFd;
 use std::{io, thread};
 
 use rustix::io::Errno;
-use rustix::net::{RecvFlags, netlink::NETFILTER, recv};
+use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
+use rustix::net::{RecvFlags, bind, recv};
 
 use checkpoint_criu::HookRefusal;
 use checkpoint_process::netlink::{self, HEADER_BYTES, attribute, message};
@@ -106,7 +108,13 @@ struct NftSocket(Option<OwnedFd>);
 
 impl NftSocket {
     fn of(namespace: OwnedFd) -> io::Result<Self> {
-        Ok(Self(Some(netlink::open(namespace, NETFILTER)?)))
+        let socket = netlink::open(namespace, NETFILTER)?;
+
+        // A socket that is being closed frees its port first, and then deletes the tables of that port.
+        // By default, this socket would get the same one.
+        let port = u32::try_from(RandomState::new().hash_one(0) >> 32).unwrap_or(0);
+        bind(&socket, &SocketAddrNetlink::new(port, 0))?;
+        Ok(Self(Some(socket)))
     }
 
     /// Applies a batch of nftables changes atomically.
