@@ -4,7 +4,7 @@
 //! From the dump until the commit or abort, the frozen original and its copy have the same files open:
 //!
 //! - The original keeps its **locks**. The copy takes them after the commit, once the original is dead.
-//! - CRIU binds **Unix sockets** anew, which would unlink the original's. So those are *parked* under
+//! - CRIU binds **Unix sockets** again, which would unlink the original's. So those are *parked* under
 //!   another name, and renamed back in a rollback.
 //! - A **permit** file allows the restore. The target locks it while CRIU changes files, and a rollback
 //!   locks and removes it first. So no restore touches the files of a running original.

@@ -35,7 +35,7 @@ const SPARE_FILES: usize = 2 * MEMFDS_MAX;
 pub(super) struct IncomingFilesystems {
     /// Where each archive is written, kept from one pre-copy round to the next.
     pub(super) destinations: BTreeMap<Archive, ArchiveDestination>,
-    pub(super) spares: SpareFiles,
+    pub(super) spare_files: SpareFiles,
     /// Why the device numbers differ from the source's, if they do.
     pub(super) renumbering: Option<Renumbering>,
     containers: Vec<(InstanceContainer, Bundle)>,
@@ -47,12 +47,12 @@ pub(super) struct IncomingFilesystems {
 /// Unnamed files for the task's large deleted files, by container and mount point. They are created
 /// first, so that they take no inode number that a named file needs.
 #[derive(Debug, Clone, Default)]
-pub(super) struct SpareFiles(Arc<Mutex<BTreeMap<MountKey, Spares>>>);
+pub(super) struct SpareFiles(Arc<Mutex<BTreeMap<MountKey, SpareSource>>>);
 
 type MountKey = (u32, PathBuf);
 
 #[derive(Debug)]
-enum Spares {
+enum SpareSource {
     Ready(Vec<OwnedFd>),
     /// On mounts that were taken over, any number will do.
     CreatedIn(PathBuf),
@@ -130,7 +130,10 @@ impl IncomingFilesystems {
             new.permits.push(Handover::permit(dir));
 
             for own in bundle.filesystems() {
-                new.spares.0.lock().insert((member.number, own.destination), Spares::CreatedIn(own.files));
+                new.spare_files
+                    .0
+                    .lock()
+                    .insert((member.number, own.destination), SpareSource::CreatedIn(own.files));
             }
             new.containers.push((member, bundle));
         }
@@ -263,11 +266,11 @@ impl IncomingFilesystems {
 
         for (filesystem, identity) in bundle.filesystems().into_iter().zip(identities) {
             let dir = File::open(&filesystem.files)?;
-            let spares = (0..SPARE_FILES).map(|_| create_unnamed(&dir)).collect::<Result<_, _>>()?;
-            self.spares
+            let spare_files = (0..SPARE_FILES).map(|_| create_unnamed(&dir)).collect::<Result<_, _>>()?;
+            self.spare_files
                 .0
                 .lock()
-                .insert((member.number, filesystem.destination.clone()), Spares::Ready(spares));
+                .insert((member.number, filesystem.destination.clone()), SpareSource::Ready(spare_files));
 
             let archive = archive_of(member, &filesystem);
             let mut tree = open_tree(machine, task, member, archive.split().1, &filesystem.files)?;
@@ -301,8 +304,8 @@ impl SpareFiles {
     /// Takes a file on the file system that a container has at `mount`.
     pub(super) fn take(&self, container: u32, mount: &Path) -> io::Result<OwnedFd> {
         let spare = match self.0.lock().get_mut(&(container, mount.to_owned())) {
-            Some(Spares::Ready(files)) => files.pop(),
-            Some(Spares::CreatedIn(dir)) => Some(create_unnamed(File::open(dir)?)?),
+            Some(SpareSource::Ready(files)) => files.pop(),
+            Some(SpareSource::CreatedIn(dir)) => Some(create_unnamed(File::open(dir)?)?),
             None => None,
         };
         spare.ok_or_else(|| {

@@ -118,7 +118,7 @@ impl Inbox {
                     &self.target,
                     &self.incoming.id,
                     &self.incoming.needs,
-                    self.files.spares.clone(),
+                    self.files.spare_files.clone(),
                 )?
             }
         };

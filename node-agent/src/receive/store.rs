@@ -74,7 +74,7 @@ impl PageWriter {
         target: &MigrationTarget,
         id: &InstanceId,
         needs: &TargetRequirements,
-        spares: SpareFiles,
+        spare_files: SpareFiles,
     ) -> Result<PageWriter> {
         let needs_bytes = needs.memory_bytes.saturating_add(needs.huge_bytes);
         let with_deleted_bytes = needs_bytes.saturating_add(needs.disk_bytes);
@@ -89,7 +89,7 @@ impl PageWriter {
             stores: BTreeMap::new(),
             machine: target.machine.clone(),
             members,
-            spares,
+            spare_files,
             store_bytes,
         };
         // The main container always gets a pager, which reports when the task has all of its memory.
@@ -136,7 +136,7 @@ struct TaskStores {
     stores: BTreeMap<u32, PageStore>,
     machine: Machine,
     members: Vec<InstanceContainer>,
-    spares: SpareFiles,
+    spare_files: SpareFiles,
     /// Maximum bytes of received pages that each container's page store may keep in RAM. The rest spills to
     /// disk.
     store_bytes: u64,
@@ -165,7 +165,7 @@ impl TaskStores {
         let member = member.context("a memfd belongs to no container of the task")?;
         let cgroup = self.machine.cgroup(member);
         let cgroup = cgroup.memory_dir().context("a memfd's container has no memory cgroup")?;
-        let spare = |mount: &Path| self.spares.take(member.number, mount);
+        let spare = |mount: &Path| self.spare_files.take(member.number, mount);
         let memfd = IncomingMemfd::create(announced_memfd(message), cgroup, spare);
         let (store, number) = self.store(message.process)?;
         Ok(store.add_memfd(number, memfd.context("failed to create a memfd")?)?)

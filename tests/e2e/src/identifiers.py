@@ -1,6 +1,6 @@
 """Runs the programs that the arguments name, all of which identify files by device and inode number.
 
-Each function starts its program, and then checks it in rounds, with what it started before any migration and what it starts anew.
+Each function starts its program, and then checks it in rounds, with what it started before any migration and what it starts later.
 Prints `ok` after each round. After /tmp/finish appears, the final checks run, and it prints `finished`.
 """
 import itertools, os, sqlite3, subprocess, sys, tarfile, time

@@ -73,7 +73,7 @@ impl Container {
         self.side == Side::Target || self.stable_devices.contains(&device)
     }
 
-    /// Returns a file's inode number if it is compared. CRIU creates deleted files and sockets anew.
+    /// Returns a file's inode number if it is compared. CRIU creates deleted files and sockets again.
     pub(super) fn compared_inode(&self, path: &str, file: &Stat) -> Option<u64> {
         let is_kept = path != ProcDir::DELETED
             && file.st_nlink > 0
