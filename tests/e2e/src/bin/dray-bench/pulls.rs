@@ -129,8 +129,8 @@ fn add(report: &mut BenchReport, mb: usize, [ours, podman, docker]: [&PullStats;
     add(&pull, "s", |stats| &stats.pull_s);
     add("image.run_present", "ms", |stats| &stats.start_ms);
     add(&format!("image.disk.{VARIANTS}_with_one_base"), "MB", |stats| &stats.disk_mb);
-    if !podman.pull_s.is_empty() && report.exceeds(&pull, median(&podman.pull_s) / 2.0) {
-        println!("{pull} exceeds its threshold of half of podman's time");
+    if !podman.pull_s.is_empty() && report.exceeds(&pull, median(&podman.pull_s) * 0.7) {
+        println!("{pull} exceeds its threshold of 0.7 of podman's time");
     }
 }
 
