@@ -48,7 +48,7 @@ def firebird(mode="Classic"):
 
 
 def firebird_super():
-    """The server looks up its lock files by their numbers. If those have changed, a disconnect can loop forever."""
+    """In either mode, a disconnect loops forever in a thread that has ever had EINTR in its errno."""
     return firebird("Super")
 
 

@@ -1,5 +1,9 @@
 reader, writer = os.pipe()
-waits = [lambda: libc.poll(struct.pack("ihh", reader, 1, 0), 1, -1), lambda: libc.sleep(9999)]
+waits = [
+    lambda: libc.poll(struct.pack("ihh", reader, 1, 0), 1, -1),
+    lambda: libc.sleep(9999),
+    lambda: libc.sem_timedwait(ctypes.create_string_buffer(32), struct.pack("qq", int(time.time()) + 9999, 0)),
+]
 children = [os.fork() or os._exit(wait()) for wait in waits]
 threads = [threading.Thread(target=wait, daemon=True) for wait in waits]
 for thread in threads:
