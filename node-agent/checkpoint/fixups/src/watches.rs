@@ -35,6 +35,16 @@ pub fn paths(root: &Path, freezer: &Freezer) -> Vec<String> {
     directory(CWD, root, ResolveFlags::empty()).map(|root| find(&root, watched)).unwrap_or_default()
 }
 
+/// Searches a container's root file system for the file with an inode number.
+pub fn path_of(root: &OwnedFd, inode: u64) -> Option<String> {
+    let device = statat(root, ".", AtFlags::empty()).ok()?.st_dev;
+    find(root, [(fdinfo_device(device), inode)].into()).pop()
+}
+
+fn fdinfo_device(device: u64) -> u64 {
+    u64::from(major(device)) << 20 | u64::from(minor(device))
+}
+
 /// Returns the devices, in stat(2) encoding, on which the given processes watch files with inotify.
 ///
 /// Do not freeze or thaw these filesystems during a dump: the kernel then omits the file handles from the
@@ -95,8 +105,7 @@ fn find(root: &OwnedFd, mut wanted: BTreeSet<Inode>) -> Vec<String> {
         for name in names(&open) {
             let Ok(stat) = statat(&open, &name, AtFlags::SYMLINK_NOFOLLOW) else { continue };
             let path = dir.join(&name);
-            let device = u64::from(major(stat.st_dev)) << 20 | u64::from(minor(stat.st_dev));
-            if wanted.remove(&(device, stat.st_ino)) {
+            if wanted.remove(&(fdinfo_device(stat.st_dev), stat.st_ino)) {
                 found.extend(path.to_str().map(|path| path.trim_start_matches('.').to_owned()));
             }
             let is_directory = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;

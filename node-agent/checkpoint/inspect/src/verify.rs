@@ -31,6 +31,7 @@ mod socket_files;
 mod table;
 mod timers;
 mod tmpfiles;
+mod watches;
 
 pub use crate::spec::VerifyMode;
 
@@ -172,6 +173,7 @@ impl SnapshotLoader {
             socket_files::restore_paths(&expected, &container).map_err(VerifyError::Reapply)?;
             fifos::reopen(&expected, &container);
             directories::restore(&expected, &container).map_err(VerifyError::Reapply)?;
+            watches::restore(&expected, &container).map_err(VerifyError::Reapply)?;
             tmpfiles::restore(&expected, &container).map_err(VerifyError::Reapply)?;
             semaphores::restore(&expected, &container).map_err(VerifyError::Reapply)?;
             reapply::restore_personalities(&expected, &container).map_err(VerifyError::Reapply)?;

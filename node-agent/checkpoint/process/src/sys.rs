@@ -43,6 +43,15 @@ pub fn has_upper_protocol(socket: BorrowedFd<'_>) -> bool {
     socket::get(socket, (libc::IPPROTO_TCP, TCP_ULP), &mut name).is_ok() && name[0] != 0
 }
 
+/// Chooses the number of an inotify instance's next watch (`INOTIFY_IOC_SETNEXTWD`).
+pub fn set_next_watch(inotify: BorrowedFd<'_>, number: i32) -> io::Result<()> {
+    const SET_NEXT_WATCH: libc::Ioctl = 0x4004_4900;
+    // SAFETY: the request takes a number, and reads no memory.
+    let result = unsafe { libc::ioctl(inotify.as_raw_fd(), SET_NEXT_WATCH, libc::c_long::from(number)) };
+    nix::errno::Errno::result(result)?;
+    Ok(())
+}
+
 /// Returns the number of bytes in a socket's send queue that the peer hasn't acknowledged (tcp(7),
 /// `SIOCOUTQ`).
 pub fn unacknowledged_bytes(socket: BorrowedFd<'_>) -> io::Result<libc::c_int> {

@@ -13,6 +13,7 @@ const TASK: &str = "subject-0";
 /// script doesn't exit, so that its error stays in the log.
 const PRELUDE: &str = "
 import ctypes, mmap, os, signal, socket, struct, sys, threading, time
+os.dup2(1, 2)
 sys.excepthook = lambda *error: (sys.__excepthook__(*error), time.sleep(9999))
 libc = ctypes.CDLL(None, use_errno=True)
 def pause(step):
@@ -152,6 +153,11 @@ fn poll_and_sleep_are_not_interrupted() -> Result<()> {
         migrate_twice(cluster)?;
         dray_e2e::side_effects::take_and_delete_checkpoint(cluster, TASK)
     })
+}
+
+#[test]
+fn watch_stays_on_its_symlink() -> Result<()> {
+    with_script("symlink", include_str!("hidden_state/watches.py"), migrate_twice)
 }
 
 #[test]

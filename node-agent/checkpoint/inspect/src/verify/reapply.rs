@@ -254,7 +254,7 @@ fn overflow(queue: &File, scratch: &Path) -> io::Result<()> {
     read_all_but(EVENT_BYTES, queue)
 }
 
-fn read_all_but(bytes: u64, queue: &File) -> io::Result<()> {
+pub(super) fn read_all_but(bytes: u64, queue: &File) -> io::Result<()> {
     let before = ioctl_fionread(queue)?.saturating_sub(bytes);
     io::copy(&mut queue.take(before), &mut io::sink()).map(drop)
 }

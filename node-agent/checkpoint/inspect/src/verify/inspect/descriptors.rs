@@ -11,9 +11,8 @@ use crate::proc::ProcDir;
 use crate::verify::container::{Container, Process};
 use crate::verify::directories::{END, POSITION};
 use crate::verify::snapshot::{FactSubject, OBJECT, Snapshot};
-use crate::verify::{Row, tmpfiles};
+use crate::verify::{Row, tmpfiles, watches};
 use checkpoint_fixups::locks::LockEntry;
-use checkpoint_fixups::watches;
 
 /// The open(2) flags that remain meaningful after a file is opened.
 const PERSISTENT_FLAGS: i32 = libc::O_ACCMODE
@@ -107,11 +106,7 @@ impl OpenFile<'_> {
             into.record(Row::Inodes, subject, "the inode number", inode);
         }
 
-        for (device, inode) in self.info.lines().filter_map(watches::inode) {
-            if container.compares_inodes_on(watches::stat_device(device)) {
-                into.record(Row::Inodes, subject, format_args!("inode {inode}"), "watched");
-            }
-        }
+        watches::record(container, subject, self.info, into);
     }
 }
 

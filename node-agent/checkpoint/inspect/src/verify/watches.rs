@@ -1,0 +1,97 @@
+//! Records which inode each inotify watch is on, and moves watches back onto symlinks. CRIU follows
+//! a symlink, so that systemd would miss a change of `/etc/localtime`.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+
+use rustix::fs::inotify::{self, WatchFlags};
+
+use super::Row;
+use super::container::Container;
+use super::inspect::namespaces::directory;
+use super::reapply::read_all_but;
+use super::snapshot::{FactSubject, Snapshot};
+use crate::proc::ProcDir;
+use checkpoint_fixups::watches;
+use checkpoint_process::sys::set_next_watch;
+use dray_linux::process::{duplicate_fd, pidfd};
+
+const WATCH: &str = "number and inode of a watch";
+
+/// A line of an inotify descriptor's `fdinfo`.
+#[derive(Clone, Copy)]
+struct Watch {
+    number: i32,
+    device: u64,
+    inode: u64,
+    mask: u32,
+}
+
+pub(super) fn record(container: &Container, subject: FactSubject, fdinfo: &str, into: &mut Snapshot) {
+    for Watch { number, device, inode, .. } in fdinfo.lines().filter_map(Watch::parse) {
+        if container.compares_inodes_on(device) {
+            into.record(Row::Inodes, subject, WATCH, format_args!("{number} {inode}"));
+        }
+    }
+}
+
+/// Corrects the watches that are on another inode. Call this in CRIU's `post-restore` hook.
+pub(super) fn restore(had: &Snapshot, container: &Container) -> io::Result<()> {
+    let mut expected = BTreeMap::<FactSubject, BTreeMap<u64, u64>>::new();
+    for fact in had.facts(Row::Inodes).filter(|fact| fact.name == WATCH) {
+        let [number, inode] = fact.numbers()?;
+        expected.entry(fact.subject).or_default().insert(number, inode);
+    }
+
+    for (subject, inodes) in expected {
+        let FactSubject::Descriptor(_, fd) = subject else { continue };
+        let pid = container.pid_of(subject)?;
+        let fdinfo = ProcDir::of(pid)?.read(&format!("fdinfo/{fd}"))?;
+        let restored: Vec<_> = fdinfo.lines().filter_map(Watch::parse).collect();
+        let last = restored.iter().map(|watch| watch.number).max().unwrap_or(0);
+
+        for watch in restored {
+            if let Some(&inode) = inodes.get(&watch.number.unsigned_abs().into())
+                && inode != watch.inode
+            {
+                let queue = duplicate_fd(pidfd(pid)?, fd)?;
+                watch.move_to(inode, &queue, pid)?;
+                set_next_watch(queue.as_fd(), last.saturating_add(1))?;
+                // Removing a watch queues an event.
+                read_all_but(0, &queue.into())?;
+            }
+        }
+    }
+
+    Ok(())
+}
+
+impl Watch {
+    fn parse(line: &str) -> Option<Self> {
+        let (device, inode) = watches::inode(line)?;
+        let field =
+            |name| line.split(' ').find_map(|field| u32::from_str_radix(field.strip_prefix(name)?, 16).ok());
+
+        Some(Self {
+            number: field("wd:")?.cast_signed(),
+            device: watches::stat_device(device),
+            inode,
+            mask: field("mask:")?,
+        })
+    }
+
+    fn move_to(self, inode: u64, queue: &OwnedFd, pid: i32) -> io::Result<()> {
+        let path = watches::path_of(&directory(pid, "/")?, inode).unwrap_or_default();
+        let Some((parent, name)) = path.rsplit_once('/') else {
+            return Err(io::Error::other(format!("failed to find the watched inode {inode}")));
+        };
+        let parent = directory(pid, &format!("{parent}/"))?;
+
+        inotify::remove_watch(queue, self.number)?;
+        set_next_watch(queue.as_fd(), self.number)?;
+        let flags = WatchFlags::from_bits_truncate(self.mask) | WatchFlags::DONT_FOLLOW;
+        inotify::add_watch(queue, format!("/proc/self/fd/{}/{name}", parent.as_raw_fd()), flags)?;
+        Ok(())
+    }
+}
