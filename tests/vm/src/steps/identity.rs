@@ -13,7 +13,7 @@ const TASK: &str = "identifiers-0";
 pub(crate) fn files_keep_their_numbers(lab: &mut VmTestEnv) -> Result<String> {
     lab.cluster.ensure_on()?;
     let cluster = &lab.cluster;
-    let log = || cluster.ctl(&format!("logs {TASK}"));
+    let log = || read_log(cluster);
     let numbers = || {
         cluster.ctl(&format!("exec {TASK} -- stat -c '%n %d %i' / /usr/bin/tar /etc/firebird/3.0/firebird.conf /tmp/wal /dev/shm/wal /data/wal"))
     };
@@ -35,6 +35,12 @@ pub(crate) fn files_keep_their_numbers(lab: &mut VmTestEnv) -> Result<String> {
     wait_for_finish(LONG_TIMEOUT, log)?;
     cluster.ctl("delete workload identifiers --volumes")?;
     Ok(summaries.join("; "))
+}
+
+/// Returns the task's log without runit's warnings about the time: the VMs' clocks differ by minutes.
+fn read_log(cluster: &VmCluster) -> Result<String> {
+    let log = cluster.ctl(&format!("logs {TASK}"))?;
+    Ok(log.split_inclusive('\n').filter(|line| !line.contains("warning: time warp")).collect())
 }
 
 /// Starts the programs in one task, and returns its node.
