@@ -88,7 +88,9 @@ fn check_compatibility(
     let (demand, unmet) = check_requirements(&target.machine, &start.needs)?;
     let unmet: Vec<_> = unmet.iter().map(ToString::to_string).collect();
     ensure!(unmet.is_empty(), "task cannot be migrated to this node: {}", unmet.join("; "));
-    let (there, here) = (demand.needs.first_id, target.machine.config.first_id);
+
+    let there = demand.needs.first_id;
+    let here = target.machine.config.first_id;
     ensure!(
         there == here,
         "task cannot be migrated to this node: `first_id` is {here} on the target and {there} on the source; restart the task instead"

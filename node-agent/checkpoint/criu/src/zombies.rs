@@ -47,7 +47,10 @@ fn exit_status(images: &Path, pid: u32) -> Option<u32> {
     let core = wire::entries(image.get(MAGIC_BYTES..)?).next()?.ok()?;
     let task = core.message(CORE_TASK).ok()?;
 
-    task.number(TASK_EXIT_STATUS).ok().filter(|_| task.number(TASK_STATE) == Ok(ZOMBIE))
+    if task.number(TASK_STATE) != Ok(ZOMBIE) {
+        return None;
+    }
+    task.number(TASK_EXIT_STATUS).ok()
 }
 
 /// Parents are listed before their children.

@@ -77,7 +77,8 @@ pub fn remove_proc_stub(init: i32) -> io::Result<()> {
 fn as_owner_of(root: &OwnedFd, change: impl FnOnce() -> Result<(), Errno> + Send) -> io::Result<()> {
     let as_owner = || {
         // The node's root user has no ID on the container's file systems. These calls affect only this thread.
-        let (owner, privileges) = (fstat(root)?, capabilities(None)?);
+        let owner = fstat(root)?;
+        let privileges = capabilities(None)?;
         setfsgid(Gid::from_raw(owner.st_gid));
         setfsuid(Uid::from_raw(owner.st_uid));
         set_capabilities(None, privileges)?;

@@ -162,7 +162,10 @@ fn current_path(bound: PathBuf, stat: &Stat, init: i32) -> Option<PathBuf> {
     if !is_deleted(&bound) {
         return Some(bound);
     }
-    bound.parent().filter(|_| stat.st_nlink > 0).and_then(|dir| other_name(init, dir, stat))
+    if stat.st_nlink == 0 {
+        return None;
+    }
+    other_name(init, bound.parent()?, stat)
 }
 
 /// Searches `parent` for a hard link to a socket's file.
