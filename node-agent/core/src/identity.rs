@@ -116,14 +116,26 @@ impl FileIdentity {
     /// # Errors
     /// Refuses a task that depends on its numbers, unless the user accepts the risk.
     pub fn admit(&self, devices: Option<Renumbering>) -> Result<Option<Renumbering>, IdentityRefusal> {
+        self.admit_with(self.sensitive_file.as_deref(), devices)
+    }
+
+    /// Like [`Self::admit`], for another `sensitive_file` than the source has found.
+    ///
+    /// # Errors
+    /// As for [`Self::admit`].
+    pub fn admit_with(
+        &self,
+        sensitive_file: Option<&str>,
+        devices: Option<Renumbering>,
+    ) -> Result<Option<Renumbering>, IdentityRefusal> {
         let mut filesystems = self.containers.values().flat_map(|container| &container.filesystems);
         let inodes =
             filesystems.any(|filesystem| !filesystem.keeps_inodes).then_some(Renumbering::TmpfsChurn);
         let Some(why) = devices.or(inodes) else { return Ok(None) };
 
-        match &self.sensitive_file {
+        match sensitive_file {
             Some(file) if !self.allows_renumbering => {
-                Err(IdentityRefusal::Sensitive { file: file.clone(), why })
+                Err(IdentityRefusal::Sensitive { file: file.to_owned(), why })
             }
             Some(_) | None => Ok(Some(why)),
         }

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::manifest::DumpManifest;
 use container_checkpoint::pages::{MEMFDS_MAX, MemfdKind, SealedStore};
 use container_runtime::{Bundle, Handover};
-use container_volume::{CHOSEN_MINORS, LoopDevice};
+use container_volume::{CHOSEN_MINORS, LOOP_MAJOR, LoopDevice};
 use dray_linux::inodes::{create_unnamed, skip_reserved_inodes};
 use dray_linux::mount::link_across_mounts;
 use dray_model::ids::InstanceId;
@@ -23,9 +23,6 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-
-/// The major number of loop devices (the kernel's devices.txt).
-const LOOP_MAJOR: u32 = 7;
 
 /// Number of [`SpareFiles`] on each file system. A task may replace its deleted files during pre-copy.
 const SPARE_FILES: usize = 2 * MEMFDS_MAX;
@@ -165,8 +162,7 @@ impl IncomingFilesystems {
             return Ok(());
         }
 
-        let with_lock = FileIdentity { sensitive_file: Some("a file".into()), ..identity.clone() };
-        let Err(refusal) = with_lock.admit(self.renumbering) else { return Ok(()) };
+        let Err(refusal) = identity.admit_with(Some("a file"), self.renumbering) else { return Ok(()) };
 
         for (member, _) in &self.containers {
             ensure!(DumpManifest::read(&dump_dir(machine, member))?.locks.is_empty(), refusal);

@@ -62,8 +62,8 @@ pub use image::{
 pub use layer::LayerDisk;
 pub use loop_device::{AttachError, CHOSEN_MINORS, LoopDevice};
 pub use mount::{
-    FilesystemUsage, MountError, Provisioning, VolumeFreezeGuard, freeze, mount, mount_device, sync, thaw,
-    unmount, usage,
+    FilesystemUsage, LOOP_MAJOR, MountError, Provisioning, VolumeFreezeGuard, freeze, mount, mount_device,
+    sync, thaw, unmount, usage,
 };
 pub use replica::{LocalReplica, ReceivedRound, VolumeReplicaError};
 pub use source::{BlockSender, SendError, send_at_rest};

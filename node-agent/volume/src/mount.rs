@@ -30,8 +30,8 @@ use crate::error::{VolumeIoError, failed};
 use crate::loop_device::{AttachError, LoopDevice};
 use crate::sys;
 
-/// Major device number of loop devices (the kernel's devices.txt).
-const LOOP_MAJOR: u32 = 7;
+/// The major number of loop devices (the kernel's devices.txt).
+pub const LOOP_MAJOR: u32 = 7;
 
 /// Number of attempts to unmount a busy volume, and the delay between them. Between fork and exec, a child
 /// process briefly holds all of its parent's open files, including those on a volume.
