@@ -13,7 +13,6 @@ use crate::deregistration::Deregistration;
 use crate::handle::NodeHandle;
 use crate::machine::{Encryption, Machine};
 use anyhow::{Context as _, Result, anyhow, bail};
-use connections::KnownTasks;
 use container_network::{FirewallRules, ServiceTable};
 use container_runtime::CgroupVersion;
 use dray_model::assignment::TaskAssignment;
@@ -46,12 +45,11 @@ struct FirewallStatus {
     failure: Option<String>,
 }
 
-/// The firewall rules, nodes and task IPs that were last applied to the kernel's network configuration.
+/// The firewall rules and nodes that were last applied to the kernel's network configuration.
 #[derive(Debug, Default)]
 struct AppliedState {
     rules: Option<FirewallRules>,
     nodes: Option<BTreeMap<Ipv4Addr, catalog::CatalogNode>>,
-    tasks: KnownTasks,
     /// The tasks that have migrated away since the last reload.
     migrated: BTreeSet<Ipv4Addr>,
     /// When their rules are removed, unless another change comes first.
@@ -130,6 +128,8 @@ impl PolicyEnforcer {
         // The node's network is set up before its first assignment arrives.
         assignment.wait_for(|_| machine.network().is_ok()).await?;
         assignment.mark_changed();
+        tokio::spawn(connections::close_departed(machine.clone(), node.clone(), known.clone()));
+
         let mut services = open_services(&machine, &self.catalog);
         let mut applied = AppliedState::default();
         loop {
@@ -146,7 +146,6 @@ impl PolicyEnforcer {
                 applied.rules = self.apply_firewall(&machine, wanted).await;
             }
             self.deregistration.record_applied(&catalog);
-            connections::close_departed(&machine, assigned.clone(), applied.tasks.gone(&catalog)).await;
             if applied.nodes.as_ref() != Some(&catalog.nodes) {
                 sync_encryption(&machine, &catalog).await;
                 if let Some(mtu) = rules::mtu(&catalog)

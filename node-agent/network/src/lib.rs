@@ -49,6 +49,7 @@ pub use encryption::{EncryptionError, ensure_encryption};
 pub use firewall::{FirewallError, FirewallRules, FloatingIpRules, check_firewall_support};
 pub use floating::machine_addresses;
 pub use flows::{Flow, FlowError, PublishedPort, Transport};
+pub use miss::connected_peers;
 pub use miss::{EndpointMiss, MissError, MissListener};
 pub use netlink::{LinkError, Netlink, add_loopback_address};
 pub use netns::{NetNs, NetNsError};

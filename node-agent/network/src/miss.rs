@@ -16,6 +16,7 @@
 //! A VXLAN device can also report misses (`proxy l2miss l3miss`), but it drops the packet, and all ARP
 //! messages between nodes.
 
+use crate::flows::Transport;
 use crate::node::{MISS_PEER, NodeNetwork};
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -139,9 +140,8 @@ impl NodeNetwork {
     /// Triggers lookups of the nodes that host a process's TCP peers. A task that migrated here sends to its
     /// peers as soon as it runs, and its packets should not wait for the lookup.
     pub fn prefetch_peers(&self, pid: i32) -> Result<(), MissError> {
-        let list = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}"));
-        let lists = list("tcp").and_then(|tcp| Ok(tcp + &list("tcp6")?));
-        let peers = peers(&lists.map_err(|cause| MissError::Connections { pid, cause })?);
+        let peers =
+            connected_peers(pid, Transport::Tcp).map_err(|cause| MissError::Connections { pid, cause })?;
         for address in peers.into_iter().filter(|address| self.spec().overlay.contains(address)) {
             let sent =
                 self.sender.send(self.links.bridge, &ArpRequest::build(self.spec().overlay.addr(), address));
@@ -149,6 +149,25 @@ impl NodeNetwork {
         }
         Ok(())
     }
+}
+
+/// Lists the addresses to which sockets in a process's network namespace are connected.
+///
+/// # Errors
+/// Fails if the process exits meanwhile.
+pub fn connected_peers(pid: i32, transport: Transport) -> io::Result<BTreeSet<Ipv4Addr>> {
+    let read = |name: &str| fs::read_to_string(format!("/proc/{pid}/net/{name}"));
+
+    let mut found = BTreeSet::new();
+    for family in ["", "6"] {
+        // Listing walks the whole machine's hash table, while counting is free. IPv6 may be disabled.
+        let table = format!("{}{family}", transport.name());
+        let unused = format!("{}: inuse 0", table.to_uppercase());
+        if read(&format!("sockstat{family}")).is_ok_and(|counts| !counts.contains(&unused)) {
+            found.extend(peers(&read(&table)?));
+        }
+    }
+    Ok(found)
 }
 
 /// Extracts the remote addresses from the contents of `/proc/PID/net/tcp` and `tcp6` (proc_pid_net(5)). An

@@ -1,16 +1,17 @@
 //! Applies cluster changes inside running containers' network namespaces: closes connections to departed
 //! tasks and adjusts the MTU.
 
-use crate::instance::live;
+use crate::handle::NodeHandle;
 use crate::machine::Machine;
 use anyhow::Result;
-use container_network::{NetNs, Transport};
+use container_network::{NetNs, Transport, connected_peers};
 use container_runtime::ProcessHandle;
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::catalog::Catalog;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
+use tokio::sync::watch;
 
 /// A set of task IP addresses.
 type Addresses = BTreeSet<Ipv4Addr>;
@@ -18,7 +19,7 @@ type Addresses = BTreeSet<Ipv4Addr>;
 /// Remembers the task IPs in the last version of the workload catalog, in order to detect tasks that have
 /// disappeared.
 #[derive(Debug, Default)]
-pub(super) struct KnownTasks {
+struct KnownTasks {
     /// The IPs of tasks that may have had a container, and the IPs of all tasks.
     known: [Addresses; 2],
     index: u64,
@@ -26,7 +27,7 @@ pub(super) struct KnownTasks {
 
 /// The tasks that have disappeared since the previous version of the workload catalog.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct DepartedTasks {
+struct DepartedTasks {
     /// Task IP addresses at which no container is running anymore, at least for now.
     empty: Addresses,
     /// Addresses that no longer belong to any task.
@@ -36,7 +37,7 @@ pub(super) struct DepartedTasks {
 impl KnownTasks {
     /// Returns the tasks that have disappeared since the previous version of the workload catalog. Ignores an
     /// older version from a lagging scheduler.
-    pub(super) fn gone(&mut self, catalog: &Catalog) -> DepartedTasks {
+    fn gone(&mut self, catalog: &Catalog) -> DepartedTasks {
         if catalog.index < self.index {
             return DepartedTasks::default();
         }
@@ -55,20 +56,47 @@ impl KnownTasks {
 /// Closes local containers' connections to departed tasks, which would otherwise hang because no peer is left
 /// to reset them. UDP sockets are closed only if the task was removed, because datagrams reach a task that
 /// comes back.
-pub(super) async fn close_departed(machine: &Machine, assignment: Arc<Assignment>, gone: DepartedTasks) {
-    if gone == DepartedTasks::default() {
-        return;
-    }
-    let severed = machine.blocking(move |machine| {
-        for namespace in namespaces(machine, &assignment) {
-            namespace.abort_connections(Transport::Tcp, &gone.empty)?;
-            namespace.abort_connections(Transport::Udp, &gone.removed)?;
+///
+/// Runs for the lifetime of the agent, beside the firewall's loop: a starting container waits for that.
+pub(super) async fn close_departed(
+    machine: Machine,
+    node: NodeHandle,
+    mut catalog: watch::Receiver<Arc<Catalog>>,
+) {
+    let mut known = KnownTasks::default();
+    catalog.mark_changed();
+
+    while catalog.changed().await.is_ok() {
+        let gone = known.gone(&catalog.borrow_and_update());
+        if gone == DepartedTasks::default() {
+            continue;
         }
-        Ok(())
-    });
-    if let Err(error) = severed.await {
-        tracing::warn!("failed to close connections to departed tasks: {error:#}");
+
+        let assignment = node.assignment();
+        let close_all = move |machine: &Machine| {
+            assignment.tasks.values().try_for_each(|task| close_connections(machine, task, &gone))
+        };
+        if let Err(error) = machine.blocking(close_all).await {
+            tracing::warn!("failed to close connections to departed tasks: {error:#}");
+        }
     }
+}
+
+fn close_connections(machine: &Machine, task: &TaskAssignment, gone: &DepartedTasks) -> Result<()> {
+    let Some((pid, namespace)) = namespace(machine, task) else { return Ok(()) };
+
+    for (transport, departed) in [(Transport::Tcp, &gone.empty), (Transport::Udp, &gone.removed)] {
+        if departed.is_empty() {
+            continue;
+        }
+
+        // Aborting starts a process, and most containers have nothing to abort.
+        let connected = departed & &connected_peers(pid, transport).unwrap_or_default();
+        if !connected.is_empty() {
+            namespace.abort_connections(transport, &connected)?;
+        }
+    }
+    Ok(())
 }
 
 /// Sets the MTU of this node's containers to `mtu`, the largest that all nodes support.
@@ -79,11 +107,14 @@ pub(super) async fn set_mtu(machine: &Machine, assignment: Arc<Assignment>, mtu:
 
 /// The network namespaces of the tasks running on this node.
 fn namespaces(machine: &Machine, assignment: &Assignment) -> Vec<NetNs> {
-    let namespace = |task: &TaskAssignment| {
-        let (_, state) = live(machine, &task.instance()).ok()?;
-        ProcessHandle::open(state.init?).ok()??.open_netns().ok().map(NetNs::from)
-    };
-    assignment.tasks.values().filter_map(namespace).collect()
+    assignment.tasks.values().filter_map(|task| Some(namespace(machine, task)?.1)).collect()
+}
+
+/// Returns a running task's first process and its network namespace.
+fn namespace(machine: &Machine, task: &TaskAssignment) -> Option<(i32, NetNs)> {
+    let init = machine.last_state(&task.instance()).ok()??.init?;
+    let namespace = ProcessHandle::open(init).ok()??.open_netns().ok()?;
+    Some((init.pid, namespace.into()))
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ mod copies;
 mod dirty_tracking;
 mod drain;
 mod etcd;
+mod full_node;
 mod image;
 mod ingress;
 mod migrations;
@@ -49,7 +50,7 @@ struct Arguments {
     #[arg(long, default_value_t = 180)]
     budget: u64,
     /// Run only benchmarks whose name contains TEXT: a migration case such as 1GiB.50MBps.1gbit, or tracked,
-    /// resets, containers, replicas, drain, copies, network, ingress, pulls, scale, api, scrapes or peers
+    /// resets, containers, replicas, full-node, drain, copies, network, ingress, pulls, scale, api, scrapes or peers
     #[arg(long, value_name = "TEXT")]
     only: Vec<String>,
     /// Number of containers to run sequentially
@@ -101,6 +102,9 @@ fn run(arguments: &Arguments) -> Result<()> {
     }
     if plan.includes("replicas") {
         replicas::measure(arguments.replicas, &mut report)?;
+    }
+    if plan.includes("full-node") {
+        full_node::measure(&mut report)?;
     }
     if plan.includes("drain") {
         drain::measure(arguments.replicas, &mut report)?;
