@@ -2,6 +2,7 @@
 
 use dray_linux::clock::unix_us;
 use dray_model::migration::{MigrationStep, Side};
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 /// Times the consecutive steps of one side (source or target) of a migration.
@@ -41,4 +42,23 @@ pub(crate) fn step(side: Side, name: &str, started_us: u64, took: Duration) -> M
 /// A duration in whole microseconds. Saturates.
 pub(crate) fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// Estimates how far a peer's clock is ahead, from the time that it gave in answer to a request.
+/// Clocks that may agree are taken to, because NTP is more exact than one round trip.
+pub(crate) fn offset_us(peer_us: u64, round_trip_us: RangeInclusive<u64>) -> i64 {
+    if round_trip_us.contains(&peer_us) {
+        return 0;
+    }
+    peer_us.wrapping_sub(*round_trip_us.end()).cast_signed()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn offset_is_zero_unless_the_clocks_must_differ() {
+        assert_eq!([905, 1910, 10].map(|peer_us| offset_us(peer_us, 900..=910)), [0, 1000, -900]);
+    }
 }

@@ -7,6 +7,7 @@ use crate::clock::Stopwatch;
 use crate::rpc::ResponseSender;
 use crate::transfer::METADATA_ARCHIVE;
 use anyhow::{Context as _, Result, anyhow, bail};
+use dray_linux::clock::unix_us;
 use dray_model::ids::MigrationId;
 use dray_model::migration::Side;
 use dray_proto::internal::migrate_request::Message;
@@ -83,7 +84,7 @@ pub(crate) async fn receive_all(
             }
             Some(Message::Freezing(_)) => {
                 ready.prepare_for_freeze().await;
-                respond(responses, migrate_response::Message::Ready(true)).await;
+                respond(responses, migrate_response::Message::Ready(unix_us())).await;
             }
             Some(Message::End(end)) => return inbox.finish(end.bytes, clock).await,
             Some(Message::Failure(failure)) => bail!(SourceFailed(failure)),

@@ -50,7 +50,8 @@ pub(super) async fn send_final_state(
     let totals = totals.await.context("worker thread panicked")?;
     let secondary_containers = sidecar_metadata(&source.machine, id)?;
     let health = load_health(&source.machine, id);
-    let metadata = TaskMetadata { frozen_us: dumped.frozen_us, health, flows, secondary_containers, totals };
+    let frozen_us = stream.target_time(dumped.frozen_us);
+    let metadata = TaskMetadata { frozen_us, health, flows, secondary_containers, totals };
     let dumps: Vec<_> = candidate
         .all()
         .map(|one| (Archive::Checkpoint.for_container(one.member.secondary_name()), one.spec.images.clone()))
@@ -92,6 +93,10 @@ pub(super) async fn send_final_state(
     let mut steps = dump_steps(&dumped);
     steps.push(step(Side::Source, "files", files_us, files));
     steps.push(step(Side::Source, "transfer", began_us, started.elapsed()));
+    for step in &mut steps {
+        step.started_us = stream.target_time(step.started_us);
+    }
+
     let bytes = stream.outbox.sent();
     Ok(MigrationStats {
         steps,

@@ -3,11 +3,13 @@
 
 use super::task::DumpCandidate;
 use super::{MigrationSource, version};
+use crate::clock::offset_us;
 use crate::machine::Machine;
 use crate::rpc::{self, ResponseSender};
 use crate::transfer::{Outbox, OutboxItem, Pacer};
 use agent_core::compression::AdaptiveCompression;
 use anyhow::{Context as _, Result, anyhow, ensure};
+use dray_linux::clock::unix_us;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
 use dray_proto::internal::migrate_request::Message;
@@ -19,6 +21,7 @@ use dray_proto::internal::{
 use dray_proto::status::agent_error_message;
 use futures::StreamExt as _;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
@@ -46,6 +49,8 @@ pub(super) struct MigrationStream {
     memory_streams: Arc<Mutex<Vec<MemoryStream>>>,
     /// The error with which the migration's target closed the gRPC stream, if any.
     close_reason: Arc<OnceLock<String>>,
+    /// How far the target's clock is ahead of this node's.
+    clock_offset_us: Arc<AtomicI64>,
 }
 
 /// The stream of messages to write to a checkpoint file.
@@ -132,6 +137,7 @@ impl MigrationStream {
             responses: Arc::new(Mutex::new(answers)),
             memory_streams: Arc::default(),
             close_reason: Arc::default(),
+            clock_offset_us: Arc::default(),
         }
     }
 
@@ -191,9 +197,20 @@ impl MigrationStream {
 
     /// Notifies the target that the task is about to be frozen, and waits until the target is ready.
     pub(super) async fn announce_freeze(self) -> Result<()> {
+        let asked_us = unix_us();
         self.outbox.put_async(OutboxItem::Control(Message::Freezing(MigrateFreezing {}))).await?;
-        while !matches!(self.next_response().await?, ResponseMessage::Ready(_)) {}
-        Ok(())
+
+        loop {
+            if let ResponseMessage::Ready(target_us) = self.next_response().await? {
+                self.clock_offset_us.store(offset_us(target_us, asked_us..=unix_us()), Ordering::Relaxed);
+                return Ok(());
+            }
+        }
+    }
+
+    /// Converts a time on this node to the target's clock, on which the freeze ends.
+    pub(super) fn target_time(&self, unix_us: u64) -> u64 {
+        unix_us.saturating_add_signed(self.clock_offset_us.load(Ordering::Relaxed))
     }
 
     /// Waits until the migration's target confirms that it has received all of the task's state.

@@ -207,7 +207,7 @@ fn write_all(
                 let stored = MigrateStored { round: round.number, position: writer.content_bytes() };
                 respond(migrate_response::Message::Stored(stored));
             }
-            Some(Message::Freezing(_)) => respond(migrate_response::Message::Ready(true)),
+            Some(Message::Freezing(_)) => respond(migrate_response::Message::Ready(unix_us())),
             Some(Message::End(_)) => {
                 respond(migrate_response::Message::Received(true));
                 return Ok(());

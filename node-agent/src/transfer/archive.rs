@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 /// Task state that a migration's target needs in addition to memory and files.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct TaskMetadata {
-    /// When the source froze the container, in Unix µs.
+    /// When the source froze the container, in Unix µs on the target's clock.
     pub(crate) frozen_us: u64,
     /// The main container's health probe state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
