@@ -7,6 +7,9 @@
 //! every caller must expect. CRIU is the threads' tracer, so it has to write their registers.
 
 use std::io;
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
 
 use checkpoint_process::freezer::Freezer;
 use checkpoint_process::inject::{InjectError, InjectionSession, inject_syscalls};
@@ -17,8 +20,11 @@ use checkpoint_process::ranges::PAGE_BYTES;
 const CONTINUE: i64 = -516;
 const REPEAT: i64 = -514;
 
-/// A repeated poll(2) starts its timeout over. With a longer one, an event loop's timers would be late.
-const POLL_TIMEOUT_MS_MAX: i32 = 1000;
+/// Set beside the count of a saved poll's descriptors if it has a deadline.
+const HAS_TIMEOUT: u64 = 1 << 32;
+
+/// Registers, and the values to write to them in this order.
+type RegisterWrites = Vec<(i32, i64)>;
 
 /// A system call that the kernel would continue.
 #[derive(Debug, Clone, Copy)]
@@ -26,14 +32,15 @@ struct InterruptedCall {
     number: i64,
     arguments: [u64; 4],
     /// See [`KernelThread::restart_arguments`].
-    saved: [u64; 2],
+    saved: [u64; 4],
 }
 
 /// Marks the calls that can be repeated. Call this once `criu` has seized the container's threads.
 pub fn repeat_interrupted(criu: i32, freezer: &Freezer) -> io::Result<()> {
+    let now = Duration::try_from(clock_gettime(ClockId::Monotonic)).map_err(io::Error::other)?;
     let mut calls = Vec::new();
     for pid in freezer.pids().map_err(io::Error::other)? {
-        let repeatable = |thread| Ok(InterruptedCall::of(thread)?.and_then(InterruptedCall::repeatable));
+        let repeatable = |thread| Ok(InterruptedCall::of(thread)?.and_then(|call| call.repetition(now)));
         calls.extend(KernelThread::select(pid, repeatable)?);
     }
     if calls.is_empty() {
@@ -44,13 +51,8 @@ pub fn repeat_interrupted(criu: i32, freezer: &Freezer) -> io::Result<()> {
 }
 
 /// Each write leaves a valid state, in case CRIU or this process dies.
-fn mark(criu: &mut InjectionSession, calls: &[(i32, i64)]) -> Result<(), InjectError> {
-    for &(tid, number) in calls {
-        let writes: &[_] = match number {
-            libc::SYS_futex => &[(libc::RAX, 0)],
-            _ => &[(libc::ORIG_RAX, number), (libc::RAX, REPEAT)],
-        };
-
+fn mark(criu: &mut InjectionSession, calls: &[(i32, RegisterWrites)]) -> Result<(), InjectError> {
+    for &(tid, ref writes) in calls {
         for &(register, value) in writes {
             let arguments = [libc::PTRACE_POKEUSER.into(), tid.into(), i64::from(register) * 8, value, 0, 0];
             criu.syscall(libc::SYS_ptrace, arguments.map(i64::cast_unsigned))?;
@@ -73,6 +75,25 @@ impl InterruptedCall {
         }))
     }
 
+    /// Returns what makes CRIU repeat the call. A poll gets the time that it had left at `now`.
+    fn repetition(self, now: Duration) -> Option<RegisterWrites> {
+        let number = self.repeatable()?;
+        if number == libc::SYS_futex {
+            return Some(vec![(libc::RAX, 0)]);
+        }
+
+        let mut writes = Vec::new();
+        if number == libc::SYS_poll && self.saved[1] & HAS_TIMEOUT != 0 {
+            let deadline =
+                Duration::from_secs(self.saved[2]).saturating_add(Duration::from_nanos(self.saved[3]));
+            let left_ms = deadline.saturating_sub(now).as_millis() + 1;
+            writes.push((libc::RDX, i32::try_from(left_ms).unwrap_or(i32::MAX).into()));
+        }
+
+        writes.extend([(libc::ORIG_RAX, number), (libc::RAX, REPEAT)]);
+        Some(writes)
+    }
+
     /// Returns the call's number if it can be repeated. A sleep can if the kernel has written the
     /// remaining time over the requested one, as sleep(3) has it do.
     ///
@@ -80,7 +101,6 @@ impl InterruptedCall {
     /// ones: a poll's descriptors and their count, a futex and its value, or a sleep's place for the
     /// remainder.
     fn repeatable(self) -> Option<i64> {
-        const HAS_TIMEOUT: u64 = 1 << 32;
         const HAS_REMAINDER: u64 = 1;
 
         let [first, second, third, fourth] = self.arguments;
@@ -93,8 +113,7 @@ impl InterruptedCall {
         let remainder = (self.saved[0] >> 32 == HAS_REMAINDER).then_some(self.saved[1]);
 
         let number = if is_poll {
-            let timeout_ms = (third << 32).cast_signed() >> 32;
-            (timeout_ms <= POLL_TIMEOUT_MS_MAX.into()).then_some(libc::SYS_poll)?
+            libc::SYS_poll
         } else if is_futex {
             libc::SYS_futex
         } else if remainder == Some(second) {
@@ -111,20 +130,29 @@ mod tests {
     use super::*;
 
     #[test]
+    fn repeated_poll_keeps_its_deadline() {
+        let saved = [4096, HAS_TIMEOUT | 1, 70, 500_000_000];
+        let call = InterruptedCall { number: libc::SYS_poll, arguments: [4096, 1, 60_000, 0], saved };
+
+        assert_eq!(call.repetition(Duration::from_secs(68)).unwrap()[0], (libc::RDX, 2501));
+        assert_eq!(call.repetition(Duration::from_secs(99)).unwrap()[0], (libc::RDX, 1));
+    }
+
+    #[test]
     fn continued_call_is_recognized_by_its_saved_arguments() {
         const AT: u64 = 0x7ffc_0000_1000;
         const SLEEP: [u64; 2] = [1 << 32 | 1, AT];
 
         for (case, arguments, saved, expected) in [
             ("endless poll", [AT, 2, u32::MAX.into(), 0], [AT, 2], Some(libc::SYS_poll)),
-            ("short poll", [AT, 2, 1000, 0], [AT, 1 << 32 | 2], Some(libc::SYS_poll)),
-            ("long poll", [AT, 2, 1001, 0], [AT, 1 << 32 | 2], None),
+            ("timed poll", [AT, 2, 1000, 0], [AT, 1 << 32 | 2], Some(libc::SYS_poll)),
             ("musl's sleep", [AT, AT, 0, 0], SLEEP, Some(libc::SYS_nanosleep)),
             ("glibc's sleep", [0, 0, AT, AT], SLEEP, Some(libc::SYS_clock_nanosleep)),
             ("separate remainder", [0, 0, AT + 16, AT], SLEEP, None),
             ("no remainder", [1, 0, AT, 0], [1, 0], None),
             ("futex", [AT, 128, 128, AT + 8], [AT, 4 << 32 | 128], Some(libc::SYS_futex)),
         ] {
+            let saved = [saved[0], saved[1], 0, 0];
             let call = InterruptedCall { number: libc::SYS_restart_syscall, arguments, saved };
             assert_eq!(call.repeatable(), expected, "{case}");
         }

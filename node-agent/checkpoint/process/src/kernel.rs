@@ -78,10 +78,15 @@ impl KernelThread {
         self.registers.member("pt_regs", name)?.read_u64()
     }
 
-    /// Returns the first two words of what the kernel has saved for restart_syscall(2).
-    pub fn restart_arguments(self) -> io::Result<[u64; 2]> {
+    /// Returns the first four words of what the kernel has saved for restart_syscall(2).
+    pub fn restart_arguments(self) -> io::Result<[u64; 4]> {
         let saved = self.task.member("task_struct", "restart_block")?.member("restart_block", "poll")?;
-        Ok([saved.read_u64()?, saved.plus(8).read_u64()?])
+        Ok([
+            saved.read_u64()?,
+            saved.plus(8).read_u64()?,
+            saved.plus(16).read_u64()?,
+            saved.plus(24).read_u64()?,
+        ])
     }
 
     /// Returns the thread's signal mask.

@@ -1,6 +1,7 @@
 reader, writer = os.pipe()
 waits = [
     lambda: libc.poll(struct.pack("ihh", reader, 1, 0), 1, -1),
+    lambda: libc.poll(struct.pack("ihh", writer, 1, 0), 1, 9_999_000),
     lambda: libc.sleep(9999),
     lambda: libc.sem_timedwait(ctypes.create_string_buffer(32), struct.pack("qq", int(time.time()) + 9999, 0)),
 ]
