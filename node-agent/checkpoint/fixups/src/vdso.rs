@@ -8,6 +8,7 @@
 //!
 //! A signal handler that has interrupted the vDSO will return there, so it counts as inside. If the
 //! time runs out, a target with another vDSO rejects a thread that is still running in the old one.
+//! It can't see a handler, so the source refuses that.
 
 use std::fs::File;
 use std::ops::Range;
@@ -78,6 +79,12 @@ fn has_signal_frame(vdso: &Range<u64>, thread: KernelThread, memory: &File) -> i
 }
 
 impl VdsoThread {
+    /// Whether the frozen thread runs a signal handler, and not the vDSO itself.
+    pub(crate) fn is_in_handler(&self) -> bool {
+        let position = KernelThread::get(self.tid).and_then(|thread| thread.register("ip"));
+        position.is_ok_and(|position| !self.vdso.contains(&position))
+    }
+
     fn is_inside(&self) -> io::Result<bool> {
         let memory = File::open(format!("/proc/{}/mem", self.tid))?;
         is_inside(&self.vdso, KernelThread::get(self.tid)?, &memory)

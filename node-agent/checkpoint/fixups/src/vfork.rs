@@ -39,17 +39,26 @@ pub fn freeze(freezer: &Freezer) -> Result<(), HookRefusal> {
     // The kernel detaches from the threads when the tracer thread exits, even if this process is
     // killed.
     let passed = thread::scope(|scope| scope.spawn(|| settle(freezer)).join());
-    passed.unwrap_or_else(|panic| resume_unwind(panic)).map_err(failed)?;
-    wait_untraced(freezer, FREEZE_TIMEOUT).map_err(|error| refusal(&error))
+    let unsettled = passed.unwrap_or_else(|panic| resume_unwind(panic)).map_err(failed)?;
+    wait_untraced(freezer, FREEZE_TIMEOUT).map_err(|error| refusal(&error))?;
+
+    if unsettled.in_vdso.iter().any(VdsoThread::is_in_handler) {
+        freezer.thaw().map_err(failed)?;
+        return Err(HookRefusal::because(
+            "a signal handler has interrupted the vDSO, and would crash on another kernel: try again once it has returned",
+        ));
+    }
+    Ok(())
 }
 
-fn settle(freezer: &Freezer) -> Result<(), FreezerError> {
+/// Returns the threads that haven't settled in time.
+fn settle(freezer: &Freezer) -> Result<UnsettledThreads, FreezerError> {
     let started = Instant::now();
     loop {
         let unsettled = freeze_and_inspect(freezer)?;
         let timeout = if unsettled.in_vdso.is_empty() { EXEC_TIMEOUT } else { VDSO_TIMEOUT };
         if unsettled.is_empty() || started.elapsed() > timeout {
-            return Ok(());
+            return Ok(unsettled);
         }
 
         let UnsettledThreads { in_vfork, in_vdso } = unsettled;

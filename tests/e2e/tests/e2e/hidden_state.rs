@@ -109,6 +109,10 @@ fn no_thread_resumes_inside_another_vdso() -> Result<()> {
         expect_rollback(cluster, "was frozen inside a vDSO")?;
 
         resume(cluster)?;
+        wait_for_step(cluster, "in handler")?;
+        expect_rollback(cluster, "a signal handler has interrupted the vDSO")?;
+
+        resume(cluster)?;
         migrate_twice(cluster)
     })
 }

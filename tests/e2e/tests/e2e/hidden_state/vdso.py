@@ -21,11 +21,17 @@ def stop_inside_vdso(pid):
         os.kill(pid, signal.SIGCONT)
 
 
+# The first handler lasts until the second signal.
+libc.signal(signal.SIGUSR1, libc.pause), libc.signal(signal.SIGUSR2, libc.getpid)
 children = [os.fork() or spin_on_clock() for _ in range(3)]
 stop_inside_vdso(children[0])
 pause("stopped")
 
+os.kill(children[0], signal.SIGUSR1)
 os.kill(children[0], signal.SIGCONT)
+pause("in handler")
+
+os.kill(children[0], signal.SIGUSR2)
 pause("migratable")
 
 assert os.waitpid(-1, os.WNOHANG) == (0, 0)
