@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{
     AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, major, makedev, minor, openat2, statat,
 };
+use rustix::io::Errno;
 
 use checkpoint_process::freezer::Freezer;
 use dray_linux::process::descriptors;
@@ -33,6 +34,19 @@ pub fn paths(root: &Path, freezer: &Freezer) -> Vec<String> {
         return Vec::new();
     }
     directory(CWD, root, ResolveFlags::empty()).map(|root| find(&root, watched)).unwrap_or_default()
+}
+
+/// Returns the watched symlinks that lead nowhere. CRIU follows a symlink to restore its watch.
+pub fn dangling(root: &Path, freezer: &Freezer) -> Vec<String> {
+    let Ok(dir) = directory(CWD, root, ResolveFlags::empty()) else { return Vec::new() };
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+
+    let mut watched = paths(root, freezer);
+    watched.retain(|path| {
+        let followed = openat2(&dir, path, flags, Mode::empty(), ResolveFlags::IN_ROOT);
+        matches!(followed, Err(Errno::NOENT | Errno::NOTDIR))
+    });
+    watched
 }
 
 /// Searches a container's root file system for the file with an inode number.

@@ -143,6 +143,9 @@ pub enum Blocker {
         "{process} holds a lock on {path}, which is on a shared path, where a lock can't pass to another node: have the application release the lock, or keep the file in a volume"
     )]
     SharedLock { process: Name, path: PathBuf },
+    /// A process watches a symlink whose target doesn't exist.
+    #[error("the task has an inotify watch on the dangling symlink {path}: create its target, or remove it")]
+    DanglingWatch { path: PathBuf },
     /// A process is being traced by a debugger outside the container.
     #[error("{process} is being traced by host process {by}: detach the debugger")]
     Traced {

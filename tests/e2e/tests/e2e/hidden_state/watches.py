@@ -1,9 +1,12 @@
 IN_ATTRIB, IN_DONT_FOLLOW = 0x4, 0x2000000
 
-os.symlink("/etc/passwd", "/tmp/link")
+os.symlink("/tmp/target", "/tmp/link")
 queue = libc.inotify_init1(os.O_NONBLOCK)
 for path in b"/tmp/link", b"/etc/group":
     libc.inotify_add_watch(queue, path, IN_ATTRIB | IN_DONT_FOLLOW)
+pause("blocked")
+
+os.mknod("/tmp/target")
 pause("migratable")
 
 os.lchown("/tmp/link", 1, 1)
