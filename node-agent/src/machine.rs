@@ -15,7 +15,7 @@ mod shares;
 pub(crate) use config::{Config, Encryption};
 pub(crate) use criu::untested_criu_warning;
 pub(crate) use devices::{ANONYMOUS_MINORS, any_loop_minor, kernel_id};
-pub(crate) use shares::{Shares, mounted_share, watch_shares};
+pub(crate) use shares::{Shares, mounted_share, share_seen_by, watch_shares};
 
 use crate::failpoint;
 use crate::files::PathContext as _;

@@ -47,6 +47,11 @@ impl Shares {
         }
     }
 
+    /// Returns the share that the node last had at a path, if that is one of its `shared_paths`.
+    pub(crate) fn identity(&self, path: &str) -> Option<String> {
+        self.0.get(path).map(|share| share.identity.clone())
+    }
+
     /// Records what is mounted at a path, and returns whether that has changed.
     fn record(&mut self, path: &str, mounted: Option<String>) -> bool {
         let share = self.0.entry(path.to_owned()).or_default();
@@ -87,11 +92,16 @@ async fn watch_share(machine: &Machine, path: &str) {
 /// Identifies the share at a path, as in `nfs4 files:/export /photos`. Returns `None` for a bare
 /// mount point, and if that can't be ruled out.
 pub(crate) fn mounted_share(path: &Path) -> Option<String> {
-    let table = std::fs::read("/proc/self/mountinfo").ok()?;
-    identify(&String::from_utf8_lossy(&table), path)
+    share_seen_by(Path::new("/proc/self"), path)
 }
 
-fn identify(table: &str, path: &Path) -> Option<String> {
+/// Identifies the share that a process, given by its directory in `/proc`, has at a path.
+pub(crate) fn share_seen_by(process: &Path, path: &Path) -> Option<String> {
+    let table = std::fs::read(process.join("mountinfo")).ok()?;
+    identify(&String::from_utf8_lossy(&table), &process.join("root"), path)
+}
+
+fn identify(table: &str, root: &Path, path: &Path) -> Option<String> {
     let above = mountinfo::mounts(table).filter(|mount| path.starts_with(&mount.point));
     let mount = above.max_by_key(|mount| mount.point.as_os_str().len())?;
 
@@ -102,7 +112,7 @@ fn identify(table: &str, path: &Path) -> Option<String> {
 
     // The disks of different machines have the same names.
     let source = if is_local {
-        format!("{:x}", rustix::fs::statvfs(path).ok()?.f_fsid)
+        format!("{:x}", rustix::fs::statvfs(root.join(path.strip_prefix("/").ok()?)).ok()?.f_fsid)
     } else {
         mount.source.to_owned()
     };
@@ -129,7 +139,7 @@ mod tests {
             ("/srv/nfs", Some("nfs4 files:/export /")),
             ("/srv/nfs/photos", Some("nfs4 files:/export /photos")),
         ] {
-            assert_eq!(identify(table, Path::new(path)).as_deref(), expected, "{path}");
+            assert_eq!(identify(table, Path::new("/"), Path::new(path)).as_deref(), expected, "{path}");
         }
     }
 }

@@ -5,7 +5,7 @@ use crate::instance::{
     InstanceContainer, TaskDemand, active_containers, criu_logs, disk_bytes, dump_dir, dump_free_bytes,
     recreate_dir,
 };
-use crate::machine::Machine;
+use crate::machine::{Machine, share_seen_by};
 use agent_core::identity::FileIdentity;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::dirty::MountPoints;
@@ -16,9 +16,11 @@ use container_checkpoint::preflight::{
 };
 use container_checkpoint::{DumpSpec, Freezer, SharedNamespaces};
 use container_runtime::{Adopted, Container, MountBacking, ShimState};
+use dray_linux::mount_view::MountView;
 use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{MigrationParams, TrackingEngine};
+use dray_model::spec::HostPath;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
@@ -110,11 +112,26 @@ impl DumpCandidate {
             // The scheduler migrates only tasks whose host paths are all shared.
             let paths = container.host_paths.iter();
             one.shared_mounts = paths.map(|host| PathBuf::from(&host.mount_path)).collect();
-            let blockers = confirm_shared_locks(&one.spec, &one.shared_mounts)?;
+            let mut blockers = confirm_shared_locks(&one.spec, &one.shared_mounts)?;
+            blockers.extend(one.replaced_shares(machine, &container.host_paths)?);
             self.report.blockers.extend(blockers);
         }
 
         Ok(self)
+    }
+
+    /// Finds the paths where the container has another share than its node, by which targets are chosen.
+    fn replaced_shares(&self, machine: &Machine, paths: &[HostPath]) -> Result<Vec<Blocker>> {
+        let mut blockers = Vec::new();
+        for host in paths {
+            let Some(offered) = machine.shares.borrow().identity(&host.path) else { continue };
+
+            let view = MountView::of(self.spec.init).context("failed to find the container's mounts")?;
+            if share_seen_by(view.dir(), host.mount_path.as_ref()) != Some(offered) {
+                blockers.push(Blocker::ReplacedShare { path: host.path.clone().into() });
+            }
+        }
+        Ok(blockers)
     }
 
     /// Iterates over this container and its sidecars.

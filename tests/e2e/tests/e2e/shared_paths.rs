@@ -26,6 +26,12 @@ fn node_offers_a_path_only_while_the_same_share_is_mounted() -> Result<()> {
         mount(cluster, "node-2", &other, &point)?;
         wait_for_output(cluster, &DRY_RUN, "has another share")?;
 
+        // The nodes agree now, but the task would find other files.
+        mount(cluster, "node-1", &other, &point)?;
+        wait_for_output(cluster, &DRY_RUN, "a share that the node has replaced")?;
+        cluster.ctl(&["local", "exec", "node-1", "umount", &point.to_string_lossy()])?;
+        wait_for_output(cluster, &DRY_RUN, "has another share")?;
+
         // The task keeps its mount, so it can still leave a node that has lost the share.
         cluster.ctl(&["local", "exec", "node-1", "umount", &point.to_string_lossy()])?;
         wait_for_output(cluster, &["get", "node", "node-1", "-o", "yaml"], "hostPaths: {}")?;

@@ -143,6 +143,9 @@ pub enum Blocker {
         "{process} holds a lock on {path}, which is on a shared path, where a lock can't pass to another node: have the application release the lock, or keep the file in a volume"
     )]
     SharedLock { process: Name, path: PathBuf },
+    /// The node has mounted another share at a shared path since the container started.
+    #[error("the task still uses a share that the node has replaced at {path}: restart the task")]
+    ReplacedShare { path: PathBuf },
     /// A process watches a symlink whose target doesn't exist.
     #[error("the task has an inotify watch on the dangling symlink {path}: create its target, or remove it")]
     DanglingWatch { path: PathBuf },
