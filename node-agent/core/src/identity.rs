@@ -22,6 +22,8 @@ pub struct FileIdentity {
     pub volumes: BTreeMap<String, u32>,
     /// A file that the task has locked, or open as a database.
     pub sensitive_file: Option<String>,
+    /// A lock of Lucene outside of volumes. No system call sets the birth time that Lucene checks.
+    pub lucene_lock: Option<String>,
     /// The user's `allowFileRenumbering`.
     pub allows_renumbering: bool,
     /// Set if a target on the same kernel may take over the mounts instead of copying the files.
@@ -86,6 +88,11 @@ pub enum IdentityRefusal {
          `migration.allowFileRenumbering` in the manifest"
     )]
     Sensitive { file: String, why: Renumbering },
+    #[error(
+        "the task holds Lucene's lock {0}, whose copy would have another birth time; on Java 21 or later, that closes the \
+         index: keep it in a volume, or accept the risk with `migration.allowFileRenumbering` in the manifest"
+    )]
+    BirthTime(String),
 }
 
 impl ContainerIdentity {
@@ -116,7 +123,19 @@ impl FileIdentity {
     /// # Errors
     /// Refuses a task that depends on its numbers, unless the user accepts the risk.
     pub fn admit(&self, devices: Option<Renumbering>) -> Result<Option<Renumbering>, IdentityRefusal> {
+        self.admit_copy()?;
         self.admit_with(self.sensitive_file.as_deref(), devices)
+    }
+
+    /// Checks that the task would accept copies of its files, even with the same numbers.
+    ///
+    /// # Errors
+    /// Refuses a task that depends on a birth time, unless the user accepts the risk.
+    pub fn admit_copy(&self) -> Result<(), IdentityRefusal> {
+        match &self.lucene_lock {
+            Some(file) if !self.allows_renumbering => Err(IdentityRefusal::BirthTime(file.clone())),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Like [`Self::admit`], for another `sensitive_file` than the source has found.

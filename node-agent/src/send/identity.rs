@@ -5,7 +5,7 @@ use crate::machine::{Machine, kernel_id};
 use agent_core::identity::{ContainerIdentity, FileIdentity, FilesystemIdentity, Renumbering};
 use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::files::{TMPFS_INODE_MAX, TreeSender, list_inodes};
-use container_checkpoint::preflight::find_sensitive_file;
+use container_checkpoint::preflight::{find_lucene_lock, find_sensitive_file};
 use container_image::inode_checksum;
 use container_runtime::Filesystem;
 use dray_model::ids::InstanceId;
@@ -59,8 +59,11 @@ impl TaskFiles {
             pids.extend(machine.freezer(*member)?.pids()?);
         }
 
-        let mut devices = files.stable_devices.clone();
-        devices.extend(files.trees.iter().map(|tree| tree.device));
+        let mut devices: Vec<_> = files.trees.iter().map(|tree| tree.device).collect();
+        let lock = find_lucene_lock(&pids, &devices).context("failed to inspect the task's open files")?;
+        files.identity.lucene_lock = lock.map(|path| format!("{path:?}"));
+
+        devices.extend(&files.stable_devices);
         let sensitive =
             find_sensitive_file(&pids, &devices).context("failed to inspect the task's open files")?;
         files.identity.sensitive_file = sensitive.map(|path| format!("{path:?}"));

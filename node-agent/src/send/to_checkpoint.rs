@@ -125,6 +125,7 @@ impl CheckpointJob<'_> {
         let base_digest = self.assigned.subject.base.as_ref();
         let base_digest = base_digest.and_then(|base| self.source.checkpoints.digest(base));
         let demand = candidate.requirements(&self.source.machine, self.id, params)?;
+        demand.identity.admit_copy()?;
         let header = CheckpointHeader {
             name: self.assigned.checkpoint.clone(),
             subject: self.assigned.subject.clone(),

@@ -49,7 +49,7 @@ pub use report::{
     Blocker, Name, PreflightReport, ProcessCondition, TRANSIENT_BLOCKER_TIMEOUT, TargetResource,
     UnsupportedObject, summarize,
 };
-pub use sensitive::find_sensitive_file;
+pub use sensitive::{find_lucene_lock, find_sensitive_file};
 pub use shared_locks::{confirm_shared_locks, find_shared_locks};
 pub use target::{TargetCapacity, TargetRequirements, free_bytes};
 

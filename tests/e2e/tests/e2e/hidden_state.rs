@@ -168,6 +168,18 @@ fn watch_stays_on_its_symlink() -> Result<()> {
 }
 
 #[test]
+fn lucene_lock_outside_of_volumes_blocks() -> Result<()> {
+    const SCRIPT: &str = "lock = os.open('/tmp/write.lock', os.O_CREAT | os.O_RDWR); os.lockf(lock, os.F_LOCK, 0); pause('blocked')";
+
+    with_cluster("lucene", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        let manifest = manifest::python("subject", &format!("{PRELUDE}{SCRIPT}; pause('end')"));
+        cluster.apply(&manifest.replace("allowFileRenumbering: true", "allowFileRenumbering: false"))?;
+        expect_blocker(cluster, "would have another birth time")
+    })
+}
+
+#[test]
 fn tcp_md5_keys_block() -> Result<()> {
     const SCRIPT: &str = "
 with socket.create_server(('127.0.0.1', 1790)) as listener:

@@ -1,4 +1,4 @@
-//! Finds files whose users are known to depend on their device and inode numbers.
+//! Finds files whose users are known to depend on their device and inode numbers, or birth time.
 
 use std::fs::{self, File};
 use std::io;
@@ -17,8 +17,18 @@ const SQLITE_PAGE_BYTES_MIN: u64 = 512;
 
 /// Returns a file on one of `devices` that one of the processes has locked, or open as a database.
 pub fn find_sensitive_file(pids: &[i32], devices: &[u64]) -> io::Result<Option<PathBuf>> {
+    find_among(pids, devices, Path::is_absolute)
+}
+
+/// Returns a lock file of Lucene (Elasticsearch, OpenSearch, Solr) on one of `devices`. Its holder
+/// stops writing for good if the file's birth time changes (`NativeFSLock.ensureValid`).
+pub fn find_lucene_lock(pids: &[i32], devices: &[u64]) -> io::Result<Option<PathBuf>> {
+    find_among(pids, devices, |path| path.ends_with("write.lock") || path.ends_with("node.lock"))
+}
+
+fn find_among(pids: &[i32], devices: &[u64], is_wanted: fn(&Path) -> bool) -> io::Result<Option<PathBuf>> {
     for &pid in pids {
-        for fd in descriptors(pid, Path::is_absolute)? {
+        for fd in descriptors(pid, is_wanted)? {
             match path_if_sensitive(pid, fd, devices) {
                 Ok(None) => {}
                 Err(cause) if is_gone(&cause) || cause.raw_os_error() == Some(libc::EBADF) => {}
