@@ -75,21 +75,27 @@ def runit():
     time.sleep(7), check()
 
 
-def tar():
+def tar(copied=()):
     """With --one-file-system, GNU tar silently skips directories on another device than its first."""
     for home, number in itertools.product(HOMES, range(100)):
         (home / f"tree/{number}").mkdir(parents=True)
         (home / f"tree/{number}/file").write_bytes(bytes([number]) * 20_000)
     # The full pipes keep each tar from finishing.
-    tars = [Popen(["tar", "--one-file-system", "-C", home, "-c", "tree"], stdout=PIPE) for home in HOMES]
+    tars = [Popen(["tar", "--one-file-system", "-C", home, "-c", "tree"], stdout=PIPE, stderr=PIPE) for home in HOMES]
     archives = [tarfile.open(fileobj=one.stdout, mode="r|") for one in tars]
     yield from rounds()
 
-    for one, archive in zip(tars, archives):
+    for home, one, archive in zip(HOMES, tars, archives):
         files = {member.name: archive.extractfile(member).read() for member in archive if member.isfile()}
         assert files == {f"tree/{number}/file": bytes([number]) * 20_000 for number in range(100)}, len(files)
-        one.communicate()
-        assert one.returncode == 0, one
+        warnings = one.communicate()[1].splitlines()
+        assert all(home in copied and line.endswith(b"file changed as we read it") for line in warnings), warnings
+        assert one.returncode == bool(warnings), one
+
+
+def tar_between_machines():
+    """Nothing can set the ctime of a copied file, and tar before 1.35 warns about those that it has open."""
+    return tar(copied=HOMES[1:])
 
 
 def tail():

@@ -7,6 +7,7 @@ use crate::steps::{VmTestEnv, migration_summary, number_of, other_than};
 use anyhow::{Result, ensure};
 use dray_e2e::identifiers::{FINISH_FILE, IMAGE, SCRIPT, wait_for_finish, wait_for_round};
 use serde_json::json;
+use std::time::Instant;
 
 const TASK: &str = "identifiers-0";
 
@@ -25,7 +26,15 @@ pub(crate) fn files_keep_their_numbers(lab: &mut VmTestEnv) -> Result<String> {
 
     let mut summaries = Vec::new();
     for target in [other_than(&home), &home] {
-        summaries.push(migration_summary(&cluster.migrate(TASK, target)?));
+        let started = Instant::now();
+        let migration = cluster.migrate(TASK, target)?;
+        let freeze_us = u128::from(migration.freeze_us);
+        ensure!(
+            (1..started.elapsed().as_micros()).contains(&freeze_us),
+            "a freeze of {freeze_us} µs can't be true"
+        );
+        summaries.push(migration_summary(&migration));
+
         let after = numbers()?;
         ensure!(after == before, "before:\n{before}\nafter:\n{after}");
         wait_for_round(LONG_TIMEOUT, log)?;
@@ -47,7 +56,7 @@ fn read_log(cluster: &VmCluster) -> Result<String> {
 fn start(cluster: &VmCluster) -> Result<String> {
     let container = json!({
         "image": IMAGE,
-        "command": ["python3", "-c", SCRIPT, "firebird", "runit", "tar", "sqlite"],
+        "command": ["python3", "-c", SCRIPT, "firebird", "runit", "tar_between_machines", "sqlite"],
         "volumes": [{ "name": "data", "mountPath": "/data", "size": "64Mi" }],
     });
 
