@@ -41,6 +41,9 @@ use tokio_util::sync::CancellationToken;
 const FREEZE_REPORT_DELAY: Duration = Duration::from_millis(500);
 /// The delay for a freeze with a limit. An attempt that thaws for a pending handshake must not start the leader's clock.
 const LIMITED_FREEZE_REPORT_DELAY: Duration = Duration::from_millis(30);
+/// At the start of a dump, the last pages, the files and the snapshot keep two CPUs busy. Listing the
+/// connections after that still ends before the shortest dump does.
+const FLOWS_DELAY: Duration = Duration::from_millis(7);
 /// Interval between warnings that CRIU still holds a container whose dump was canceled.
 const STUCK_DUMP_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -461,7 +464,7 @@ impl DumpThread {
             state.dumping.set(Some(dumping));
             *state.trees.borrow_mut() = Some(self.runtime.spawn_blocking(move || trees.finish(&ended)));
         }
-        state.flows.set(Some(external_flows(&self.source, &self.candidate.member.instance)));
+        state.flows.set(Some(external_flows(&self.source, &self.candidate.member.instance, FLOWS_DELAY)));
         Ok(carried)
     }
 
