@@ -6,6 +6,7 @@
 
 mod rules;
 
+use crate::address::HOST_END_PREFIX;
 use crate::flows::{PublishedPort, Transport};
 use crate::{flows, tool};
 use std::collections::{BTreeMap, BTreeSet};
@@ -162,12 +163,16 @@ fn is_router() -> bool {
 /// a router.
 fn enable_link_forwarding() -> io::Result<()> {
     for link in fs::read_dir(LINK_SYSCTL_DIR)? {
-        let setting = link?.path().join("forwarding");
-        let is_own =
-            ["all", "default", "lo"].iter().any(|name| setting.ends_with(format!("{name}/forwarding")));
-        if !is_own && fs::read_to_string(&setting).is_ok_and(|on| on.trim() == "0") {
+        let name = link?.file_name().to_string_lossy().into_owned();
+        // The containers' links are ports of the bridge, which does their routing.
+        if ["all", "default", "lo"].contains(&&*name) || name.starts_with(HOST_END_PREFIX) {
+            continue;
+        }
+
+        let setting = format!("{LINK_SYSCTL_DIR}/{name}/forwarding");
+        if fs::read_to_string(&setting).is_ok_and(|on| on.trim() == "0") {
             match fs::write(&setting, "1") {
-                // The link was just deleted, for example with its container.
+                // The link was just deleted.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 written => written?,
             }

@@ -2,18 +2,16 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
+use nix::sys::wait::waitpid;
 use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 
-use rustix::process::{WaitId, WaitIdOptions, waitid};
-
 use crate::bundle::IdMap;
-use crate::sys::send_signal;
+use crate::sys::exit_in_new_user_namespace;
 use dray_linux::error::{OsContext, OsError};
-use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
 
 /// The `CLONE_NEW*` flags of a container's init.
 ///
@@ -65,24 +63,10 @@ pub(crate) fn open_user_namespace(pid: i32) -> Result<OwnedFd, OsError> {
 /// The container's own user namespace cannot be used, because it is created after the mounts. An idmapped
 /// mount keeps only the map, so any namespace with the same map works.
 pub(crate) fn idmap_namespace(idmap: IdMap) -> Result<OwnedFd, OsError> {
-    let options = CloneOptions { flags: u64::from(libc::CLONE_NEWUSER.cast_unsigned()), cgroup: None };
-    let (pid, child) = match clone3(&options).context("create a user namespace")? {
-        Forked::Parent(pid, pidfd) => (pid, pidfd),
-        Forked::Child => wait_to_be_killed(),
-    };
-    let namespace = map_ids(pid, idmap);
-    // Cannot fail: the process is our child and has not been reaped.
-    let _killed = send_signal(child.as_fd(), libc::SIGKILL);
-    let _reaped = waitid(WaitId::PidFd(child.as_fd()), WaitIdOptions::EXITED);
-    namespace
-}
+    let zombie = exit_in_new_user_namespace().context("create a user namespace")?;
+    let namespace = map_ids(zombie.as_raw(), idmap);
 
-fn wait_to_be_killed() -> ! {
-    // Die with the parent.
-    if nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL).is_err() {
-        exit_now(1);
-    }
-    loop {
-        nix::unistd::pause();
-    }
+    // Cannot fail: the process is our child and has not been reaped.
+    let _reaped = waitpid(zombie, None);
+    namespace
 }

@@ -6,6 +6,8 @@ use std::mem::size_of;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
 use nix::errno::Errno;
+use nix::sched::{CloneFlags, clone};
+use nix::unistd::Pid;
 use rustix::net::{AddressFamily, SocketType};
 
 /// Closes all file descriptors except stdio and `kept`. For a forked child about to enter a container, where
@@ -25,6 +27,17 @@ pub(crate) fn close_all_but(kept: &[BorrowedFd<'_>]) -> io::Result<()> {
         first = first.max(next.saturating_add(1));
     }
     Ok(())
+}
+
+/// Creates a child that exits at once, and keeps a new user namespace alive until it is reaped. It
+/// shares the caller's memory and descriptors, which take a full node's agent 15 ms to copy.
+pub(crate) fn exit_in_new_user_namespace() -> nix::Result<Pid> {
+    let shared = CloneFlags::CLONE_VM | CloneFlags::CLONE_FILES | CloneFlags::CLONE_VFORK;
+    let mut stack = vec![0; 64 << 10];
+
+    // SAFETY: the child touches only its stack, which has room for a signal handler, and outlives
+    // the child because CLONE_VFORK suspends this thread.
+    unsafe { clone(Box::new(|| 0), &mut stack, shared | CloneFlags::CLONE_NEWUSER, Some(libc::SIGCHLD)) }
 }
 
 /// Resets all signal actions to their defaults, including ignored signals, which would survive an exec.

@@ -241,7 +241,9 @@ pub(crate) fn mke2fs(image: &Path, arguments: &[&str]) -> Result<(), CreateError
     let mut command = Command::new("mke2fs");
     // Ignore the node's mke2fs.conf, which is meant for other file systems.
     command.env("MKE2FS_CONFIG", "/dev/null");
-    command.args(["-q", "-F", "-b", "4096", "-I", "256", "-m", "0"]).args(arguments).arg(image);
+    // A new image can't be mounted. This skips the search for it among a full node's mounts.
+    command.env("EXT2FS_PRETEND_RO_MOUNT", "1").args(["-F", "-F"]);
+    command.args(["-q", "-b", "4096", "-I", "256", "-m", "0"]).args(arguments).arg(image);
 
     let output = match command.output() {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Err(CreateError::NoMke2fs),
@@ -250,7 +252,10 @@ pub(crate) fn mke2fs(image: &Path, arguments: &[&str]) -> Result<(), CreateError
     if output.status.success() {
         return Ok(());
     }
-    let message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+
+    // The first line is a warning about the pretended mount.
+    let message =
+        String::from_utf8_lossy(&output.stderr).trim().lines().last().unwrap_or_default().to_owned();
     Err(CreateError::Mke2fs { image: image.to_owned(), message })
 }
 
