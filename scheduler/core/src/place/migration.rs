@@ -257,3 +257,45 @@ fn choose_target<'a>(
     let no_target = || Refusal::NoTarget { task: task.clone(), tally: ranking.tally().to_string() };
     ranking.nodes().next().ok_or_else(no_target)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::Op;
+    use crate::testing;
+
+    #[test]
+    fn migration_avoids_a_node_that_uses_its_device_numbers() {
+        let mut state = testing::cluster(2);
+        let tasks = ["a-0", "b-0"].map(|id| id.parse::<TaskId>().unwrap());
+        let nodes = ["node-1", "node-2"].map(|name| name.parse::<NodeName>().unwrap());
+
+        for (task, node) in tasks.iter().zip(nodes) {
+            let spec = testing::workload_spec().into();
+            for op in [
+                Op::ImportImage {
+                    node: node.clone(),
+                    reference: "web:1".into(),
+                    digest: "sha256:a".into(),
+                    size_bytes: 1,
+                },
+                Op::ApplyWorkload { name: task.workload.clone(), labels: [].into(), spec },
+                Op::CreateTask { workload: task.workload.clone(), slot: 0 },
+                Op::Place { task: task.clone(), node },
+            ] {
+                testing::run(&mut state, op).unwrap();
+            }
+            state.edit_task(task, |task| task.observed.phase = TaskPhase::Running);
+        }
+
+        let check = |state: &State| {
+            check_migration(&ClusterSnapshot::new(state), MigrationRequest::new(&tasks[0])).map(drop)
+        };
+        check(&state).unwrap();
+
+        let devices = state.task(&tasks[0]).unwrap().devices;
+        state.edit_task(&tasks[1], |task| task.devices = devices);
+        let refusal = check(&state).unwrap_err().to_string();
+        assert!(refusal.contains("device numbers"), "{refusal}");
+    }
+}
