@@ -25,6 +25,8 @@ async fn connections_to_removed_task_are_aborted() {
     asks.connect((GONE, 53)).unwrap();
     lab.nodes[0].delete_veth("g-0@1").await.unwrap();
     for transport in [Transport::Tcp, Transport::Udp] {
+        let list = || container_network::connected_peers(nix::unistd::gettid().as_raw(), transport);
+        assert!(task.namespace.run(list).unwrap().unwrap().contains(&GONE), "{transport:?}");
         task.namespace.abort_connections(transport, &[GONE].into()).unwrap();
     }
     assert_eq!(waits.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionAborted);
