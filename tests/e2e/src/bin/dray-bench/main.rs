@@ -13,7 +13,6 @@ mod copies;
 mod dirty_tracking;
 mod drain;
 mod etcd;
-mod full_node;
 mod image;
 mod ingress;
 mod migrations;
@@ -104,7 +103,7 @@ fn run(arguments: &Arguments) -> Result<()> {
         replicas::measure(arguments.replicas, &mut report)?;
     }
     if plan.includes("full-node") {
-        full_node::measure(&mut report)?;
+        pulls::full_node::measure(&mut report)?;
     }
     if plan.includes("drain") {
         drain::measure(arguments.replicas, &mut report)?;

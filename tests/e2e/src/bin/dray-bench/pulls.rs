@@ -2,6 +2,7 @@
 //! measures pulls on many nodes and the disk usage of images.
 
 mod engines;
+pub(crate) mod full_node;
 
 use crate::report::{BaselineSamples, BenchReport, median};
 use anyhow::{Context, Result, ensure};

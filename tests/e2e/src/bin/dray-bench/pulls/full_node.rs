@@ -1,10 +1,13 @@
-//! Benchmarks a container's start on a node that runs 200 others, by turns with an empty node.
+//! Benchmarks a container's start on a node that runs 200 others, by turns with an empty node and podman.
 
+use super::engines::Engine;
+use super::{serve, timed};
 use crate::report::{BaselineSamples, BenchReport, median};
 use anyhow::Result;
-use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
+use dray_e2e::cluster::{Cluster, ClusterSize, clusters_dir, with_cluster};
+use dray_e2e::registry::Layer;
 use serde_json::json;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const SIZE: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
 const NEIGHBORS: u32 = 200;
@@ -15,6 +18,10 @@ const PAUSE: Duration = Duration::from_millis(300);
 pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
     let mut full = Vec::new();
     let mut empty = Vec::new();
+    let mut theirs = Vec::new();
+
+    std::fs::create_dir_all(clusters_dir())?;
+    let dir = tempfile::tempdir_in(clusters_dir())?;
 
     with_cluster("bench", SIZE, |cluster| {
         cluster.import("busybox")?;
@@ -22,15 +29,28 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
         cluster.ctl(&["cordon", "node-2"])?;
         cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait"], neighbors().as_bytes())?;
 
+        let registry = serve(cluster, dir.path())?;
+        registry.put_image("shell:1", &[&Layer::shell()?])?;
+        let image = format!("{}/shell:1", registry.address);
+        let dray = Engine::dray(cluster)?;
+        let podman = Engine::podman(cluster, dir.path())?;
+
+        // The medians leave out the first round, which pulls the image. podman may not be installed.
         for _ in 0..STARTS {
-            full.push(run_on(cluster, "node-1", "node-2")?);
-            empty.push(run_on(cluster, "node-2", "node-1")?);
+            switch_node(cluster, "node-2", "node-1")?;
+            full.push(run_ms(&dray, &image)?);
+            switch_node(cluster, "node-1", "node-2")?;
+            empty.push(run_ms(&dray, &image)?);
+            theirs.extend(run_ms(&podman, &image));
         }
         Ok(())
     })?;
 
-    let baseline = BaselineSamples { name: "empty node", values: &empty };
-    report.add_compared(&format!("run.beside_{NEIGHBORS}"), "ms", median(&full), &[baseline]);
+    let baselines = [
+        BaselineSamples { name: "empty node", values: &empty },
+        BaselineSamples { name: "podman", values: &theirs },
+    ];
+    report.add_compared(&format!("run.beside_{NEIGHBORS}"), "ms", median(&full), &baselines);
     Ok(())
 }
 
@@ -47,13 +67,12 @@ fn neighbors() -> String {
         .to_string()
 }
 
-/// Returns how many milliseconds it takes to run a container on `node`.
-fn run_on(cluster: &Cluster, node: &str, other: &str) -> Result<f64> {
-    cluster.ctl(&["cordon", other])?;
-    cluster.ctl(&["uncordon", node])?;
-    std::thread::sleep(PAUSE);
+fn switch_node(cluster: &Cluster, from: &str, to: &str) -> Result<()> {
+    cluster.ctl(&["cordon", from])?;
+    cluster.ctl(&["uncordon", to]).map(drop)
+}
 
-    let started = Instant::now();
-    cluster.ctl(&["run", "--rm", "busybox:1", "true"])?;
-    Ok(started.elapsed().as_secs_f64() * 1e3)
+fn run_ms(engine: &Engine, image: &str) -> Result<f64> {
+    std::thread::sleep(PAUSE);
+    Ok(timed(|| engine.run(image))? * 1e3)
 }
