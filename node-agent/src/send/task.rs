@@ -14,7 +14,7 @@ use container_checkpoint::preflight::{
     confirm_shared_locks, find_shared_locks, find_shared_open_file, have_unix_connection, inspect,
     inspect_frozen, inspect_passively, quick_inspect, summarize, wait_for_aio,
 };
-use container_checkpoint::{DumpSpec, Freezer, SharedNamespaces};
+use container_checkpoint::{DumpSpec, Freezer, SharedNamespaces, watches};
 use container_runtime::{Adopted, Container, MountBacking, ShimState};
 use dray_linux::mount_view::MountView;
 use dray_model::assignment::Assignment;
@@ -53,6 +53,11 @@ impl DumpCandidate {
     /// Inspects a task's running containers in preparation for a CRIU dump, without modifying them.
     pub(crate) fn inspect(machine: &Machine, id: &InstanceId) -> Result<DumpCandidate> {
         let mut main = DumpCandidate::inspect_with(machine, id, inspect)?;
+
+        let watches: Result<Vec<_>> = main.all().map(|one| one.dangling_watches(machine)).collect();
+        main.report
+            .blockers
+            .extend(watches.context("failed to inspect the task's inotify watches")?.concat());
 
         let members: Vec<_> = main.all().map(|one| &one.member).collect();
         main.files = TaskFiles::inspect(machine, id, &members)?;
@@ -118,6 +123,16 @@ impl DumpCandidate {
         }
 
         Ok(self)
+    }
+
+    fn dangling_watches(&self, machine: &Machine) -> Result<Vec<Blocker>> {
+        let bundle = machine.bundle(&self.member)?;
+        let mut layers = bundle.layers.clone();
+        layers.push(bundle.upper_dir());
+
+        let view = MountView::of(self.spec.init)?;
+        let paths = watches::dangling(&view.root(), &layers, &self.spec.freezer.pids()?)?;
+        Ok(paths.into_iter().map(|path| Blocker::DanglingWatch { path }).collect())
     }
 
     /// Finds the paths where the container has another share than its node, by which targets are chosen.

@@ -6,12 +6,13 @@
 //! rechecks the device and inode. If a file is not found here, CRIU reports the error.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::fs;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use rustix::fs::{
-    AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, major, makedev, minor, openat2, statat,
+    AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, fstat, major, makedev, minor, open, openat2,
+    readlinkat, stat, statat,
 };
 use rustix::io::Errno;
 
@@ -37,16 +38,40 @@ pub fn paths(root: &Path, freezer: &Freezer) -> Vec<String> {
 }
 
 /// Returns the watched symlinks that lead nowhere. CRIU follows a symlink to restore its watch.
-pub fn dangling(root: &Path, freezer: &Freezer) -> Vec<String> {
-    let Ok(dir) = directory(CWD, root, ResolveFlags::empty()) else { return Vec::new() };
-    let flags = OFlags::PATH | OFlags::CLOEXEC;
+///
+/// This searches the overlay's `layers`, because listing its `root` would trigger the watches.
+pub fn dangling(root: &Path, layers: &[PathBuf], pids: &[i32]) -> io::Result<Vec<PathBuf>> {
+    let overlay = fdinfo_device(stat(root)?.st_dev);
+    let watched =
+        distinct(pids.iter().flat_map(|pid| watched_by(*pid)).filter(|(device, _)| *device == overlay));
 
-    let mut watched = paths(root, freezer);
-    watched.retain(|path| {
-        let followed = openat2(&dir, path, flags, Mode::empty(), ResolveFlags::IN_ROOT);
-        matches!(followed, Err(Errno::NOENT | Errno::NOTDIR))
-    });
-    watched
+    let mut found = Vec::new();
+    if watched.is_empty() {
+        return Ok(found);
+    }
+
+    for layer in layers {
+        let layer = directory(CWD, layer, ResolveFlags::empty())?;
+        let device = fdinfo_device(fstat(&layer)?.st_dev);
+        // overlayfs names the layer in the upper half of an inode number.
+        let inodes = watched.iter().map(|(_, inode)| (device, inode & 0xffff_ffff)).collect();
+
+        for path in find(&layer, inodes) {
+            let is_symlink = readlinkat(&layer, format!(".{path}"), Vec::new()).is_ok();
+            if is_symlink && leads_nowhere(root, &path)? {
+                found.push(path.into());
+            }
+        }
+    }
+    Ok(found)
+}
+
+fn leads_nowhere(root: &Path, path: &str) -> io::Result<bool> {
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let root = open(root, flags, Mode::empty())?;
+    let followed = openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT);
+
+    Ok(matches!(followed, Err(Errno::NOENT | Errno::NOTDIR)))
 }
 
 /// Searches a container's root file system for the file with an inode number.
@@ -102,7 +127,7 @@ pub fn inode(line: &str) -> Option<Inode> {
 
 /// Opens a directory inside the container. `resolve` controls whether symlinks and mount points are followed.
 fn directory(at: impl AsFd, path: &Path, resolve: ResolveFlags) -> rustix::io::Result<OwnedFd> {
-    openat2(at, path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty(), resolve)
+    openat2(at, path, OFlags::NOATIME | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty(), resolve)
 }
 
 /// Searches the container's root filesystem breadth-first for the paths of the `wanted` inodes, until all are

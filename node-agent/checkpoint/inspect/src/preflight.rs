@@ -28,8 +28,7 @@ mod shared_locks;
 mod target;
 pub mod zombies;
 
-use checkpoint_fixups::{cgroups, chroot, terminals, vfork, watches};
-use dray_linux::mount_view::MountView;
+use checkpoint_fixups::{cgroups, chroot, terminals, vfork};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -88,12 +87,7 @@ pub fn inspect(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<Prefl
         }
         let mut facts = gather(init, freezer, SocketAccess::Duplicate(&sockets_to_duplicate(init)?))?;
         add_slow_facts(&mut facts).map_err(|cause| PreflightError::Init { init, cause })?;
-        let mut report = report(&facts, mounts);
-
-        let view = MountView::of(init).map_err(|cause| PreflightError::Init { init, cause })?;
-        let dangling = watches::dangling(&view.root(), freezer);
-        report.blockers.extend(dangling.into_iter().map(|path| Blocker::DanglingWatch { path: path.into() }));
-        Ok(report)
+        Ok(report(&facts, mounts))
     })
 }
 

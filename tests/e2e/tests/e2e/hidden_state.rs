@@ -162,7 +162,7 @@ fn poll_and_sleep_are_not_interrupted() -> Result<()> {
 #[test]
 fn watch_stays_on_its_symlink() -> Result<()> {
     with_script("symlink", include_str!("hidden_state/watches.py"), |cluster| {
-        expect_blocker(cluster, "watch on the dangling symlink /tmp/link")?;
+        expect_blocker(cluster, "watch on the dangling symlink /tmp/dir/link")?;
         migrate_twice(cluster)
     })
 }
