@@ -89,7 +89,7 @@ async fn watch_share(machine: &Machine, path: &str) {
     }
 }
 
-/// Identifies the share at a path, as in `nfs4 files:/export /photos`. Returns `None` for a bare
+/// Identifies the share at a path, as in `nfs4 files:/export/photos`. Returns `None` for a bare
 /// mount point, and if that can't be ruled out.
 pub(crate) fn mounted_share(path: &Path) -> Option<String> {
     share_seen_by(Path::new("/proc/self"), path)
@@ -116,8 +116,11 @@ fn identify(table: &str, root: &Path, path: &Path) -> Option<String> {
     } else {
         mount.source.to_owned()
     };
-    let dir: PathBuf = mount.root.iter().chain(path.strip_prefix(&mount.point).ok()?).collect();
-    Some(format!("{} {source} {}", mount.fs_type, dir.display()))
+
+    // NFS shows a bind mount's directory in its source, and other file systems in its root.
+    let mut dir = PathBuf::from(source);
+    dir.extend(mount.root.iter().skip(1).chain(path.strip_prefix(&mount.point).ok()?));
+    Some(format!("{} {}", mount.fs_type, dir.display()))
 }
 
 #[cfg(test)]
@@ -130,14 +133,16 @@ mod tests {
                      2 1 8:2 / /srv rw - xfs /dev/sda2 rw\n\
                      3 2 0:3 / /srv/idle rw - autofs systemd-1 rw\n\
                      4 2 0:4 / /srv/nfs rw - autofs systemd-1 rw\n\
-                     5 4 0:5 / /srv/nfs rw - nfs4 files:/export rw\n";
+                     5 4 0:5 / /srv/nfs rw - nfs4 files:/export rw\n\
+                     6 1 0:5 / /bound rw - nfs4 files:/export/photos rw\n";
 
         for (path, expected) in [
             ("/mnt/bare", None),
             ("/srv/bare", None),
             ("/srv/idle", None),
-            ("/srv/nfs", Some("nfs4 files:/export /")),
-            ("/srv/nfs/photos", Some("nfs4 files:/export /photos")),
+            ("/srv/nfs", Some("nfs4 files:/export")),
+            ("/bound", Some("nfs4 files:/export/photos")),
+            ("/srv/nfs/photos", Some("nfs4 files:/export/photos")),
         ] {
             assert_eq!(identify(table, Path::new("/"), Path::new(path)).as_deref(), expected, "{path}");
         }

@@ -21,8 +21,9 @@ use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{MigrationParams, TrackingEngine};
 use dray_model::spec::HostPath;
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Approximate bytes that CRIU writes per process in addition to its memory: mappings, file descriptors and
 /// dirty file-backed pages.
@@ -115,10 +116,10 @@ impl DumpCandidate {
             };
 
             // The scheduler migrates only tasks whose host paths are all shared.
-            let paths = container.host_paths.iter();
-            one.shared_mounts = paths.map(|host| PathBuf::from(&host.mount_path)).collect();
+            let mounts = one.host_mounts(machine, &container.host_paths)?;
+            one.shared_mounts = mounts.keys().cloned().collect();
             let mut blockers = confirm_shared_locks(&one.spec, &one.shared_mounts)?;
-            blockers.extend(one.replaced_shares(machine, &container.host_paths)?);
+            blockers.extend(one.replaced_shares(machine, &mounts)?);
             self.report.blockers.extend(blockers);
         }
 
@@ -135,15 +136,28 @@ impl DumpCandidate {
         Ok(paths.into_iter().map(|path| Blocker::DanglingWatch { path }).collect())
     }
 
-    /// Finds the paths where the container has another share than its node, by which targets are chosen.
-    fn replaced_shares(&self, machine: &Machine, paths: &[HostPath]) -> Result<Vec<Blocker>> {
-        let mut blockers = Vec::new();
+    /// Returns the container's host paths by their mount points, in which the image's symlinks are resolved.
+    fn host_mounts(&self, machine: &Machine, paths: &[HostPath]) -> Result<BTreeMap<PathBuf, String>> {
+        let mut found = BTreeMap::new();
         for host in paths {
-            let Some(offered) = machine.shares.borrow().identity(&host.path) else { continue };
+            for mount in machine.bundle(&self.member)?.spec.mounts().iter().flatten() {
+                if mount.source().as_deref() == Some(Path::new(&host.path)) {
+                    found.insert(mount.destination().clone(), host.path.clone());
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Finds the paths where the container has another share than its node, by which targets are chosen.
+    fn replaced_shares(&self, machine: &Machine, mounts: &BTreeMap<PathBuf, String>) -> Result<Vec<Blocker>> {
+        let mut blockers = Vec::new();
+        for (point, host_path) in mounts {
+            let Some(offered) = machine.shares.borrow().identity(host_path) else { continue };
 
             let view = MountView::of(self.spec.init).context("failed to find the container's mounts")?;
-            if share_seen_by(view.dir(), host.mount_path.as_ref()) != Some(offered) {
-                blockers.push(Blocker::ReplacedShare { path: host.path.clone().into() });
+            if share_seen_by(view.dir(), point) != Some(offered) {
+                blockers.push(Blocker::ReplacedShare { path: host_path.into() });
             }
         }
         Ok(blockers)

@@ -17,7 +17,7 @@ const DRY_RUN: [&str; 5] = ["migrate", "app-0", "--to", "node-2", "--dry-run"];
 fn node_offers_a_path_only_while_the_same_share_is_mounted() -> Result<()> {
     with_cluster("shares", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
-        let manifest = shell("app", 1, "while true; do echo x >/shared/upload; sleep 0.1; done");
+        let manifest = shell("app", 1, "while true; do echo x >/lib/shared/upload; sleep 0.1; done");
         let (share, point) = start_on_first_node(cluster, &manifest)?;
         wait_for_output(cluster, &DRY_RUN, "is not mounted on the node")?;
 
@@ -53,10 +53,10 @@ fn node_offers_a_path_only_while_the_same_share_is_mounted() -> Result<()> {
 /// Holds a lock of its own, and one on the share while the file `wanted` exists there.
 const LOCKER: &str = "
 import fcntl, os, time
-own, shared = open('/own', 'w'), open('/shared/lock', 'w')
+own, shared = open('/own', 'w'), open('/lib/shared/lock', 'w')
 fcntl.flock(own, fcntl.LOCK_EX)
 while True:
-    wanted = os.path.exists('/shared/wanted')
+    wanted = os.path.exists('/lib/shared/wanted')
     fcntl.lockf(shared, fcntl.LOCK_EX if wanted else fcntl.LOCK_UN)
     print('held' if wanted else 'free', flush=True)
     time.sleep(0.1)
@@ -75,7 +75,7 @@ fn lock_on_a_shared_path_is_a_named_blocker() -> Result<()> {
         wait_for_output(cluster, &DRY_RUN, "can be migrated")?;
 
         // The lock is taken after the preflight checks.
-        let blocker = "holds a lock on /shared/lock";
+        let blocker = "holds a lock on /usr/lib/shared/lock";
         let pause = cluster.failpoint("node-1", FaultPoint::SourceConverged, FaultAction::Pause)?;
         let migration = cluster.migrate("app-0", "node-2")?;
         pause.wait_reached()?;
@@ -100,7 +100,7 @@ pub(crate) fn mount(cluster: &Cluster, node: &str, share: &Path, point: &Path) -
 }
 
 /// Configures a shared path on both nodes, mounts it only on node-1, and starts `app-0` with it.
-/// Returns the share and the mount point.
+/// Returns the share and the mount point. In the Python image, `/lib` is a symlink.
 fn start_on_first_node(cluster: &Cluster, manifest: &str) -> Result<(PathBuf, PathBuf)> {
     let share = cluster.dir().join("share");
     let point = cluster.dir().join("point");
@@ -112,7 +112,7 @@ fn start_on_first_node(cluster: &Cluster, manifest: &str) -> Result<(PathBuf, Pa
         cluster.configure(&node, &format!("shared_paths = [\"{}:rw\"]\n", point.display()))?;
     }
 
-    let uses = format!("hostPaths: [{{ path: {point:?}, mountPath: /shared }}]\n        resources:");
+    let uses = format!("hostPaths: [{{ path: {point:?}, mountPath: /lib/shared }}]\n        resources:");
     cluster.apply(&manifest.replace("resources:", &uses))?;
     ensure!(cluster.wait_running("app-0")?.node == "node-1", "the task runs without its share");
     Ok((share, point))
