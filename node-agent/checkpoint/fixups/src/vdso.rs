@@ -22,29 +22,30 @@ use checkpoint_process::sys::ptrace::{self, ResumeMode, StopReason};
 /// How long a thread runs between two interruptions.
 const RUN_DURATION: Duration = Duration::from_micros(20);
 
-/// How much of a stack is searched for a signal frame. Most handlers fit into `SIGSTKSZ`.
-const HANDLER_STACK_BYTES: usize = 8 << 10;
+/// How much of a stack is searched for a signal frame.
+const STACK_BYTES_MAX: usize = 1 << 20;
+/// How much is searched if the stack's start is unknown, as a coroutine's is. Most handlers fit into `SIGSTKSZ`.
+const UNKNOWN_STACK_BYTES: usize = 8 << 10;
 /// `__USER_CS`, the code segment of a 64-bit process.
 const CODE_SEGMENT: u64 = 0x33;
 
 /// A thread that was frozen inside the vDSO.
 pub(crate) struct VdsoThread {
     pub(crate) tid: i32,
+    /// Whether a signal has stopped the thread, so that it must not run.
+    pub(crate) is_stopped: bool,
     vdso: Range<u64>,
 }
 
-/// Finds the threads of a frozen process that are inside the vDSO, and that may run.
+/// Finds the threads of a frozen process that are inside the vDSO.
 pub(crate) fn threads_inside(pid: i32) -> io::Result<Vec<VdsoThread>> {
     let leader = KernelThread::get(pid)?;
-    if leader.is_stopped()? {
-        return Ok(Vec::new());
-    }
-
+    let is_stopped = leader.is_stopped()?;
     let vdso = leader.vdso()?;
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let inside = KernelThread::select(pid, |thread| Ok(is_inside(&vdso, thread, &memory)?.then_some(())))?;
 
-    Ok(inside.into_iter().map(|(tid, ())| VdsoThread { tid, vdso: vdso.clone() }).collect())
+    Ok(inside.into_iter().map(|(tid, ())| VdsoThread { tid, is_stopped, vdso: vdso.clone() }).collect())
 }
 
 /// Leaves each thread stopped outside the vDSO. The caller must have seized and interrupted the
@@ -68,21 +69,24 @@ fn has_signal_frame(vdso: &Range<u64>, thread: KernelThread, memory: &File) -> i
         return Ok(false);
     }
 
-    let mut stack = [[0; 8]; HANDLER_STACK_BYTES / 8];
-    let _may_end_early = memory.read_at(stack.as_flattened_mut(), thread.register("sp")? & !7)?;
+    let bottom = thread.register("sp")? & !7;
+    let sizes = thread.stack_tops()?.map(|top| usize::try_from(top.checked_sub(bottom)?).ok());
+    let size = sizes.into_iter().flatten().min().filter(|size| *size <= STACK_BYTES_MAX);
 
-    Ok(stack.map(u64::from_ne_bytes).array_windows().any(
-        |[rip, _flags, segments, _error, _trap, old_mask]| {
-            segments & 0xffff == CODE_SEGMENT && vdso.contains(rip) && blocked & !old_mask != 0
-        },
-    ))
+    let mut stack = vec![[0; 8]; size.unwrap_or(UNKNOWN_STACK_BYTES) / 8];
+    let _may_end_early = memory.read_at(stack.as_flattened_mut(), bottom)?;
+    let words: Vec<u64> = stack.into_iter().map(u64::from_ne_bytes).collect();
+
+    Ok(words.array_windows().any(|[rip, _flags, segments, _error, _trap, old_mask]| {
+        segments & 0xffff == CODE_SEGMENT && vdso.contains(rip) && blocked & !old_mask != 0
+    }))
 }
 
 impl VdsoThread {
-    /// Whether the frozen thread runs a signal handler, and not the vDSO itself.
+    /// Whether the frozen thread may be running a signal handler, and not the vDSO itself.
     pub(crate) fn is_in_handler(&self) -> bool {
         let position = KernelThread::get(self.tid).and_then(|thread| thread.register("ip"));
-        position.is_ok_and(|position| !self.vdso.contains(&position))
+        !position.is_ok_and(|position| self.vdso.contains(&position))
     }
 
     fn is_inside(&self) -> io::Result<bool> {

@@ -33,14 +33,18 @@ const THAW_DURATION: Duration = Duration::from_millis(2);
 /// is never thawed.
 pub fn freeze(freezer: &Freezer) -> Result<(), HookRefusal> {
     let failed = |error: FreezerError| refusal(&error);
-    if freezer.is_frozen().map_err(failed)? || freeze_and_inspect(freezer).map_err(failed)?.is_empty() {
+    if freezer.is_frozen().map_err(failed)? {
         return Ok(());
     }
-    // The kernel detaches from the threads when the tracer thread exits, even if this process is
-    // killed.
-    let passed = thread::scope(|scope| scope.spawn(|| settle(freezer)).join());
-    let unsettled = passed.unwrap_or_else(|panic| resume_unwind(panic)).map_err(failed)?;
-    wait_untraced(freezer, FREEZE_TIMEOUT).map_err(|error| refusal(&error))?;
+
+    let mut unsettled = freeze_and_inspect(freezer).map_err(failed)?;
+    if unsettled.needs_thaw() {
+        // The kernel detaches from the threads when the tracer thread exits, even if this process is
+        // killed.
+        let passed = thread::scope(|scope| scope.spawn(|| settle(freezer)).join());
+        unsettled = passed.unwrap_or_else(|panic| resume_unwind(panic)).map_err(failed)?;
+        wait_untraced(freezer, FREEZE_TIMEOUT).map_err(|error| refusal(&error))?;
+    }
 
     if unsettled.in_vdso.iter().any(VdsoThread::is_in_handler) {
         freezer.thaw().map_err(failed)?;
@@ -57,11 +61,12 @@ fn settle(freezer: &Freezer) -> Result<UnsettledThreads, FreezerError> {
     loop {
         let unsettled = freeze_and_inspect(freezer)?;
         let timeout = if unsettled.in_vdso.is_empty() { EXEC_TIMEOUT } else { VDSO_TIMEOUT };
-        if unsettled.is_empty() || started.elapsed() > timeout {
+        if !unsettled.needs_thaw() || started.elapsed() > timeout {
             return Ok(unsettled);
         }
 
-        let UnsettledThreads { in_vfork, in_vdso } = unsettled;
+        let UnsettledThreads { in_vfork, mut in_vdso } = unsettled;
+        in_vdso.retain(|thread| !thread.is_stopped);
         for tid in in_vfork.iter().chain(in_vdso.iter().map(|thread| &thread.tid)) {
             // Fails for a thread that an earlier iteration already seized.
             let _seized = seize(*tid).and_then(|()| interrupt(*tid));
@@ -93,8 +98,8 @@ struct UnsettledThreads {
 }
 
 impl UnsettledThreads {
-    fn is_empty(&self) -> bool {
-        self.in_vfork.is_empty() && self.in_vdso.is_empty()
+    fn needs_thaw(&self) -> bool {
+        !self.in_vfork.is_empty() || self.in_vdso.iter().any(|thread| !thread.is_stopped)
     }
 }
 

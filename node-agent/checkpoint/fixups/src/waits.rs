@@ -1,24 +1,26 @@
-//! Keeps a dump from ending poll(2), nanosleep(2) and futex(2) with `EINTR`. That makes GNU `tail -f`
-//! exit, sleep(3) return early, and Firebird loop forever on the stale `errno`.
+//! Keeps a dump from ending poll(2), epoll_wait(2), nanosleep(2) and futex(2) with `EINTR`. That makes GNU
+//! `tail -f` exit, sleep(3) return early, and Firebird loop forever on the stale `errno`.
 //!
-//! The kernel continues these calls from state of its own (restart_syscall(2)), so CRIU fails them,
+//! The kernel continues most of them from state of its own (restart_syscall(2)), so CRIU fails them,
 //! in its images and in the dumped process. It repeats other calls. This module marks a call as one
 //! of those if repeating it makes no difference. A futex wait ends with a spurious wake-up, which
 //! every caller must expect. CRIU is the threads' tracer, so it has to write their registers.
 
+use std::fs::File;
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
 use checkpoint_process::freezer::Freezer;
 use checkpoint_process::inject::{InjectError, InjectionSession, inject_syscalls};
+use checkpoint_process::interrupted::{REPEAT, REPEATED_TIMEOUT_MS_MAX, is_repeatable_epoll};
 use checkpoint_process::kernel::KernelThread;
 use checkpoint_process::ranges::PAGE_BYTES;
 
-/// The results of an interrupted call that is continued, and of one that is repeated (`linux/errno.h`).
+/// The result of an interrupted call that is continued (`linux/errno.h`).
 const CONTINUE: i64 = -516;
-const REPEAT: i64 = -514;
 
 /// Set beside the count of a saved poll's descriptors if it has a deadline.
 const HAS_TIMEOUT: u64 = 1 << 32;
@@ -40,14 +42,29 @@ pub fn repeat_interrupted(criu: i32, freezer: &Freezer) -> io::Result<()> {
     let now = Duration::try_from(clock_gettime(ClockId::Monotonic)).map_err(io::Error::other)?;
     let mut calls = Vec::new();
     for pid in freezer.pids().map_err(io::Error::other)? {
-        let repeatable = |thread| Ok(InterruptedCall::of(thread)?.and_then(|call| call.repetition(now)));
-        calls.extend(KernelThread::select(pid, repeatable)?);
+        calls.extend(KernelThread::select(pid, |thread| plan_writes(pid, thread, now))?);
     }
     if calls.is_empty() {
         return Ok(());
     }
 
     inject_syscalls(criu, |session| mark(session, &calls)).map_err(io::Error::other)
+}
+
+fn plan_writes(pid: i32, thread: KernelThread, now: Duration) -> io::Result<Option<RegisterWrites>> {
+    let writes = match InterruptedCall::of(thread)? {
+        Some(call) => call.repetition(now).or_else(|| call.repeated_short_sleep(pid)),
+        None => {
+            let [number, result, timeout] = ["orig_ax", "ax", "r10"].map(|name| thread.register(name));
+            is_repeatable_epoll(number?, result?, timeout?).then(|| vec![(libc::RAX, REPEAT)])
+        }
+    };
+
+    // CRIU would repeat the call even after the signal's handler, whose program expects `EINTR`.
+    if writes.is_some() && thread.has_pending_signal()? {
+        return Ok(None);
+    }
+    Ok(writes)
 }
 
 /// Each write leaves a valid state, in case CRIU or this process dies.
@@ -92,6 +109,30 @@ impl InterruptedCall {
 
         writes.extend([(libc::ORIG_RAX, number), (libc::RAX, REPEAT)]);
         Some(writes)
+    }
+
+    /// Starts a short sleep over, if it has no remainder to go on with. usleep(3) has none.
+    fn repeated_short_sleep(self, pid: i32) -> Option<RegisterWrites> {
+        let (number, request) = match self.arguments {
+            [request, 0, ..] if request >= PAGE_BYTES => (libc::SYS_nanosleep, request),
+            [_clock, 0, request, 0] => (libc::SYS_clock_nanosleep, request),
+            _ => return None,
+        };
+        let has_saved_clock = self.saved[0] < PAGE_BYTES;
+        if !has_saved_clock || ![number, libc::SYS_restart_syscall].contains(&self.number) {
+            return None;
+        }
+
+        let mut timespec = [[0; 8]; 2];
+        File::open(format!("/proc/{pid}/mem"))
+            .ok()?
+            .read_exact_at(timespec.as_flattened_mut(), request)
+            .ok()?;
+        let [seconds, nanoseconds] = timespec.map(u64::from_ne_bytes);
+        let length = Duration::from_secs(seconds).saturating_add(Duration::from_nanos(nanoseconds));
+
+        (length.as_millis() <= REPEATED_TIMEOUT_MS_MAX.into())
+            .then(|| vec![(libc::ORIG_RAX, number), (libc::RAX, REPEAT)])
     }
 
     /// Returns the call's number if it can be repeated. A sleep can if the kernel has written the

@@ -94,6 +94,27 @@ impl KernelThread {
         self.task.member("task_struct", "blocked")?.read_u64()
     }
 
+    /// Returns whether a signal that the thread doesn't block waits for it or for its process.
+    pub fn has_pending_signal(self) -> io::Result<bool> {
+        let own = self.task.member("task_struct", "pending")?;
+        let shared = self.task.follow("task_struct", "signal")?.member("signal_struct", "shared_pending")?;
+        let pending = own.member("sigpending", "signal")?.read_u64()?
+            | shared.member("sigpending", "signal")?.read_u64()?;
+
+        Ok(pending & !self.blocked_signals()? != 0)
+    }
+
+    /// Returns where the stacks that the thread may be using start: the main thread's, the one for
+    /// signals, and its own, which glibc and musl put below its thread-local storage.
+    pub fn stack_tops(self) -> io::Result<[u64; 3]> {
+        let main = self.task.follow("task_struct", "mm")?.member("mm_struct", "start_stack")?.read_u64()?;
+        let own = self.task.member("task_struct", "thread")?.member("thread_struct", "fsbase")?.read_u64()?;
+        let signals = self.task.member("task_struct", "sas_ss_sp")?.read_u64()?;
+        let signals_size = self.task.member("task_struct", "sas_ss_size")?.read_u64()?;
+
+        Ok([main, signals.saturating_add(signals_size), own])
+    }
+
     /// Returns the addresses of the process's vDSO, at less cost than `/proc/PID/maps`.
     pub fn vdso(self) -> io::Result<Range<u64>> {
         let context = self.task.follow("task_struct", "mm")?.member("mm_struct", "context")?;

@@ -10,6 +10,7 @@ pub mod checksums;
 pub mod error;
 pub mod freezer;
 pub mod inject;
+pub mod interrupted;
 pub mod kernel;
 pub mod maps;
 pub mod name;

@@ -12,6 +12,7 @@ use rustix::io::read;
 
 use super::InjectError;
 use super::tracee::trace_error;
+use crate::interrupted::{REPEAT, is_repeatable_epoll};
 use crate::sys::ptrace::{self, ResumeMode, StopReason};
 
 /// Number of polls for a ptrace stop that only yield the CPU, before polling falls back to sleeping. A stop
@@ -33,13 +34,26 @@ impl Tracee<'_> {
     pub(super) fn await_first_stop(&self, deadline: Instant) -> Result<(), InjectError> {
         loop {
             match self.await_stop(Some(deadline))? {
-                StopReason::Trap => return Ok(()),
+                StopReason::Trap => {
+                    return self
+                        .repeat_epoll()
+                        .map_err(|cause| trace_error(self.pid, "repeat epoll_wait", cause));
+                }
                 stop @ (StopReason::Syscall | StopReason::Signal(_)) => {
                     ptrace::resume(self.pid, ResumeMode::Continue, signal_to_deliver(stop))
                         .map_err(|cause| trace_error(self.pid, "resume the thread", cause))?
                 }
             }
         }
+    }
+
+    fn repeat_epoll(&self) -> std::io::Result<()> {
+        let mut registers = ptrace::registers(self.pid)?;
+        if is_repeatable_epoll(registers.orig_rax, registers.rax, registers.r10) {
+            registers.rax = REPEAT.cast_unsigned();
+            ptrace::set_registers(self.pid, &registers)?;
+        }
+        Ok(())
     }
 
     pub(super) fn await_stop(&self, deadline: Option<Instant>) -> Result<StopReason, InjectError> {

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 /// The kernel's structs and functions that Dray's BPF programs refer to. Only these are kept in memory, because
 /// the whole BTF data takes several megabytes.
-const STRUCTS: [&str; 29] = [
+const STRUCTS: [&str; 30] = [
     "bpf_array",
     "bpf_iter_seq_task_common",
     "fdtable",
@@ -35,6 +35,7 @@ const STRUCTS: [&str; 29] = [
     "sysv_sem",
     "task_struct",
     "tcp_sock",
+    "thread_struct",
     "vdso_image",
     "vm_area_struct",
 ];

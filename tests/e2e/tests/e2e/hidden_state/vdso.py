@@ -31,6 +31,11 @@ os.kill(children[0], signal.SIGUSR1)
 os.kill(children[0], signal.SIGCONT)
 pause("in handler")
 
+os.kill(children[0], signal.SIGSTOP)
+os.waitpid(children[0], os.WUNTRACED)
+pause("stopped in handler")
+
+os.kill(children[0], signal.SIGCONT)
 os.kill(children[0], signal.SIGUSR2)
 pause("migratable")
 

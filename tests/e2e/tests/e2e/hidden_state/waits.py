@@ -3,6 +3,8 @@ waits = [
     lambda: libc.poll(struct.pack("ihh", reader, 1, 0), 1, -1),
     lambda: libc.poll(struct.pack("ihh", writer, 1, 0), 1, 9_999_000),
     lambda: libc.sleep(9999),
+    lambda: any(iter(lambda: libc.usleep(900_000), None)),
+    lambda: libc.epoll_wait(libc.epoll_create1(0), ctypes.create_string_buffer(12), 1, -1),
     lambda: libc.sem_timedwait(ctypes.create_string_buffer(32), struct.pack("qq", int(time.time()) + 9999, 0)),
 ]
 children = [os.fork() or os._exit(wait()) for wait in waits]
