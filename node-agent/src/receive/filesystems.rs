@@ -6,7 +6,7 @@ use super::unpack::{ArchiveDestination, IncomingTask, open_tree, open_volume};
 use crate::instance::{InstanceContainer, archive_of, attach_volume, dump_dir, list_containers, volumes};
 use crate::machine::{ANONYMOUS_MINORS, Machine, any_loop_minor, kernel_id};
 use crate::transfer::Archive;
-use agent_core::identity::{ContainerIdentity, FileIdentity, Renumbering, SourceMounts};
+use agent_core::identity::{ContainerIdentity, FileIdentity, IdentityRefusal, Renumbering, SourceMounts};
 use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::manifest::DumpManifest;
 use container_checkpoint::pages::{MEMFDS_MAX, MemfdKind, SealedStore};
@@ -156,16 +156,23 @@ impl IncomingFilesystems {
         Ok(())
     }
 
-    /// Fails if the numbers change, and the task has taken a lock since its source inspected it.
+    /// Fails if the task has taken a lock since its source inspected it, and a copy of the file would break it.
     pub(super) fn check_late_locks(&self, machine: &Machine, identity: &FileIdentity) -> Result<()> {
         if !self.permits.is_empty() {
             return Ok(());
         }
 
-        let Err(refusal) = identity.admit_with(Some("a file"), self.renumbering) else { return Ok(()) };
-
         for (member, _) in &self.containers {
-            ensure!(DumpManifest::read(&dump_dir(machine, member))?.locks.is_empty(), refusal);
+            let locks = DumpManifest::read(&dump_dir(machine, member))?.locks;
+            if let Some(lock) = locks.iter().find(|lock| lock.needs_birth_time) {
+                ensure!(
+                    identity.allows_renumbering,
+                    IdentityRefusal::BirthTime(format!("on descriptor {}", lock.fd))
+                );
+            }
+            if !locks.is_empty() {
+                identity.admit_with(Some("a file"), self.renumbering)?;
+            }
         }
         Ok(())
     }

@@ -55,11 +55,6 @@ impl DumpCandidate {
     pub(crate) fn inspect(machine: &Machine, id: &InstanceId) -> Result<DumpCandidate> {
         let mut main = DumpCandidate::inspect_with(machine, id, inspect)?;
 
-        let watches: Result<Vec<_>> = main.all().map(|one| one.dangling_watches(machine)).collect();
-        main.report
-            .blockers
-            .extend(watches.context("failed to inspect the task's inotify watches")?.concat());
-
         let members: Vec<_> = main.all().map(|one| &one.member).collect();
         main.files = TaskFiles::inspect(machine, id, &members)?;
         for spec in main.sidecars.iter_mut().map(|one| &mut one.spec).chain([&mut main.spec]) {
@@ -124,16 +119,6 @@ impl DumpCandidate {
         }
 
         Ok(self)
-    }
-
-    fn dangling_watches(&self, machine: &Machine) -> Result<Vec<Blocker>> {
-        let bundle = machine.bundle(&self.member)?;
-        let mut layers = bundle.layers.clone();
-        layers.push(bundle.upper_dir());
-
-        let view = MountView::of(self.spec.init)?;
-        let paths = watches::dangling(&view.root(), &layers, &self.spec.freezer.pids()?)?;
-        Ok(paths.into_iter().map(|path| Blocker::DanglingWatch { path }).collect())
     }
 
     /// Returns the container's host paths by their mount points, in which the image's symlinks are resolved.
@@ -227,7 +212,11 @@ impl DumpCandidate {
             checksums: false,
             stable_devices: Vec::new(),
         };
-        let report = check(init, &spec.freezer, &spec.mounts)?;
+        let mut report = check(init, &spec.freezer, &spec.mounts)?;
+        let watches =
+            dangling_watches(machine, id, &spec).context("failed to inspect the inotify watches")?;
+        report.blockers.extend(watches);
+
         Ok(DumpCandidate {
             container,
             state: *state,
@@ -330,6 +319,16 @@ impl DumpCandidate {
         let no_space = (needed > available).then_some(Blocker::SourceRunDirFull { needed, available });
         Ok(self.report.blockers.iter().cloned().chain(no_space).collect())
     }
+}
+
+fn dangling_watches(machine: &Machine, member: &InstanceContainer, spec: &DumpSpec) -> Result<Vec<Blocker>> {
+    let bundle = machine.bundle(member)?;
+    let mut layers = bundle.layers.clone();
+    layers.push(bundle.upper_dir());
+
+    let view = MountView::of(spec.init)?;
+    let paths = watches::dangling(&view.root(), &layers, &spec.freezer.pids()?)?;
+    Ok(paths.into_iter().map(|path| Blocker::DanglingWatch { path }).collect())
 }
 
 /// Returns an error that describes the blockers, if there are any.

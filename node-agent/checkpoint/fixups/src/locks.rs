@@ -23,6 +23,7 @@ mod take;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -46,6 +47,15 @@ pub struct HeldLock {
     pub fd: i32,
     #[serde(flatten)]
     pub lock: FileLock,
+    /// Whether this is Lucene's lock, outside of volumes.
+    pub needs_birth_time: bool,
+}
+
+/// Whether a locked file is one of Lucene (Elasticsearch, OpenSearch, Solr). Its holder stops writing for
+/// good if the file's birth time changes (`NativeFSLock.ensureValid`).
+#[must_use]
+pub fn is_lucene_lock(path: &Path) -> bool {
+    path.ends_with("write.lock") || path.ends_with("node.lock")
 }
 
 /// Maximum number of file locks recorded in a dump. Each duplicate of a descriptor lists all its locks again,
@@ -90,13 +100,25 @@ pub fn held_locks(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
         for fd in descriptors(pid, Path::is_absolute)
             .context(format_args!("list the open files of process {pid}"))?
         {
-            found.extend(locks(pid, fd)?.into_iter().map(|lock| HeldLock { process, fd, lock }));
+            let locks = locks(pid, fd)?;
+            let needs_birth_time = !locks.is_empty() && needs_birth_time(pid, fd)?;
+            found.extend(locks.into_iter().map(|lock| HeldLock { process, fd, lock, needs_birth_time }));
             if found.len() > LOCKS_MAX {
                 return Err(LockError::TooMany);
             }
         }
     }
     Ok(found)
+}
+
+fn needs_birth_time(pid: i32, fd: i32) -> Result<bool, LockError> {
+    let link = format!("/proc/{pid}/fd/{fd}");
+    if !is_lucene_lock(&fs::read_link(&link).path_context("read", &link)?) {
+        return Ok(false);
+    }
+
+    // Only a volume has a block device.
+    Ok(libc::major(fs::metadata(&link).path_context("inspect", &link)?.dev()) == 0)
 }
 
 /// Makes the processes of a restored container, which must not have run yet, reacquire any file locks in
@@ -155,7 +177,7 @@ fn locks(pid: i32, fd: i32) -> Result<Vec<FileLock>, LockError> {
 
 /// Makes one process acquire `locks` through syscall injection.
 fn reacquire(session: &mut InjectionSession, locks: &[HeldLock]) -> Result<(), LockError> {
-    for &HeldLock { process, fd, lock } in locks {
+    for &HeldLock { process, fd, lock, .. } in locks {
         if let Err(cause) = acquire(session, fd, lock) {
             let path = fs::read_link(format!("/proc/{}/fd/{fd}", session.pid())).unwrap_or_default();
             return Err(LockError::Reacquire { process, fd, path, lock, cause });

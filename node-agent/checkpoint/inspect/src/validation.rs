@@ -109,7 +109,7 @@ pub fn check_format(images: &Path) -> Result<(), ImageValidationError> {
 
 /// Validates the descriptor and byte range of a file lock to restore. Locks come from the checkpoint's
 /// untrusted manifest, and the container's shim does arithmetic on them.
-fn check_lock(&HeldLock { process, fd, lock }: &HeldLock) -> Result<(), ImageValidationError> {
+fn check_lock(&HeldLock { process, fd, lock, .. }: &HeldLock) -> Result<(), ImageValidationError> {
     let last = lock.last.unwrap_or(lock.start);
     let is_possible = fd >= 0 && lock.start <= last && i64::try_from(last).is_ok();
     require!(is_possible, "process {process} has a file lock with an invalid descriptor or range");

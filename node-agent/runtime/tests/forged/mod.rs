@@ -92,7 +92,7 @@ fn add_lock(dir: &Path) {
     use container_checkpoint::locks::{FileLock, HeldLock, LockAccess, LockKind};
     let mut manifest = container_checkpoint::manifest::DumpManifest::read(dir).expect("read");
     let lock = FileLock { kind: LockKind::Posix, access: LockAccess::Read, start: 0, last: Some(u64::MAX) };
-    manifest.locks.push(HeldLock { process: 1, fd: 1, lock });
+    manifest.locks.push(HeldLock { process: 1, fd: 1, lock, needs_birth_time: false });
     manifest.write(dir).expect("write");
 }
 

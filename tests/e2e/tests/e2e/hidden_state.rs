@@ -3,6 +3,7 @@
 
 use crate::TWO_NODES;
 use anyhow::{Result, ensure};
+use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::{manifest, wait};
 use std::time::Duration;
@@ -108,9 +109,11 @@ fn no_thread_resumes_inside_another_vdso() -> Result<()> {
         wait_for_step(cluster, "stopped")?;
         expect_rollback(cluster, "was frozen inside a vDSO")?;
 
-        resume(cluster)?;
-        wait_for_step(cluster, "in handler")?;
-        expect_rollback(cluster, "a signal handler has interrupted the vDSO")?;
+        for step in ["in handler", "stopped in handler"] {
+            resume(cluster)?;
+            wait_for_step(cluster, step)?;
+            expect_rollback(cluster, "a signal handler has interrupted the vDSO")?;
+        }
 
         resume(cluster)?;
         migrate_twice(cluster)
@@ -162,6 +165,7 @@ fn poll_and_sleep_are_not_interrupted() -> Result<()> {
 #[test]
 fn watch_stays_on_its_symlink() -> Result<()> {
     with_script("symlink", include_str!("hidden_state/watches.py"), |cluster| {
+        crate::side_effects::wait_for_migratable(cluster, TASK, "no")?;
         expect_blocker(cluster, "watch on the dangling symlink /tmp/dir/link")?;
         migrate_twice(cluster)
     })
@@ -173,8 +177,23 @@ fn lucene_lock_outside_of_volumes_blocks() -> Result<()> {
 
     with_cluster("lucene", TWO_NODES, |cluster| {
         cluster.import("python")?;
-        let manifest = manifest::python("subject", &format!("{PRELUDE}{SCRIPT}; pause('end')"));
+        let manifest =
+            manifest::python("subject", &format!("{PRELUDE}pause('free'); {SCRIPT}; pause('end')"));
+        cluster.ctl(&["cordon", "node-2"])?;
         cluster.apply(&manifest.replace("allowFileRenumbering: true", "allowFileRenumbering: false"))?;
+        wait_for_step(cluster, "free")?;
+        cluster.ctl(&["uncordon", "node-2"])?;
+
+        // The lock is taken after the preflight checks.
+        let pause = cluster.failpoint("node-1", FaultPoint::SourceConverged, FaultAction::Pause)?;
+        let migration = cluster.migrate(TASK, "node-2")?;
+        pause.wait_reached()?;
+        resume(cluster)?;
+        wait_for_step(cluster, "blocked")?;
+        drop(pause);
+        let ended = cluster.wait_for_migration(&migration)?;
+        ensure!(ended.failure.contains("would have another birth time"), "{ended:?}");
+
         expect_blocker(cluster, "would have another birth time")
     })
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use checkpoint_fixups::locks::LockEntry;
+use checkpoint_fixups::locks::{LockEntry, is_lucene_lock};
 use checkpoint_process::bounded;
 use dray_linux::process::{descriptors, duplicate_fd, is_gone, pidfd};
 
@@ -20,10 +20,9 @@ pub fn find_sensitive_file(pids: &[i32], devices: &[u64]) -> io::Result<Option<P
     find_among(pids, devices, Path::is_absolute)
 }
 
-/// Returns a lock file of Lucene (Elasticsearch, OpenSearch, Solr) on one of `devices`. Its holder
-/// stops writing for good if the file's birth time changes (`NativeFSLock.ensureValid`).
+/// Returns a lock file of Lucene on one of `devices`.
 pub fn find_lucene_lock(pids: &[i32], devices: &[u64]) -> io::Result<Option<PathBuf>> {
-    find_among(pids, devices, |path| path.ends_with("write.lock") || path.ends_with("node.lock"))
+    find_among(pids, devices, is_lucene_lock)
 }
 
 fn find_among(pids: &[i32], devices: &[u64], is_wanted: fn(&Path) -> bool) -> io::Result<Option<PathBuf>> {
