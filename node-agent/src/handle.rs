@@ -30,7 +30,7 @@ pub(crate) enum NodeMessage {
         lease_ms: u64,
     },
     /// The leader sent a new assignment (desired state) for this node.
-    Assigned(Box<Assignment>),
+    Assigned(Arc<Assignment>),
     /// The lease of this node's containers was renewed.
     LeaseRenewed,
     /// A lifecycle event of a task instance on this node.

@@ -72,7 +72,7 @@ impl NodeActor {
             machine.join(place).await?;
         }
         contact.set_lease_duration(Duration::from_millis(state.membership.lease_ms));
-        channels.assignment.send_replace(Arc::new(state.assignment.clone()));
+        channels.assignment.send_replace(state.assignment.clone());
         if let Err(error) = machine.blocking(thaw_all).await {
             tracing::error!("failed to thaw volumes left frozen by a previous agent: {error:#}");
         }
@@ -140,7 +140,7 @@ impl NodeActor {
                 self.persist().await;
                 self.machine.join(place).await?;
             }
-            NodeMessage::Assigned(assignment) => self.accept(*assignment).await,
+            NodeMessage::Assigned(assignment) => self.accept(assignment).await,
             NodeMessage::LeaseRenewed => self.renew_leases(),
             NodeMessage::ContainersChanged(id) => self.observe_containers(&id),
             NodeMessage::ShimResolved(id) => self.reinspect(id).await,
@@ -167,11 +167,11 @@ impl NodeActor {
     }
 
     /// Accepts a new assignment (this node's desired state), persisting it before acting on it.
-    async fn accept(&mut self, assignment: Assignment) {
+    async fn accept(&mut self, assignment: Arc<Assignment>) {
         let adjusted = instances_to_resize(&self.state.assignment, &assignment, &self.observed);
         self.state.assignment = assignment;
         self.persist().await;
-        self.channels.assignment.send_replace(Arc::new(self.state.assignment.clone()));
+        self.channels.assignment.send_replace(self.state.assignment.clone());
         for id in adjusted {
             tokio::spawn(lifecycle::resize(self.parts.lifecycle.clone(), id));
         }

@@ -24,7 +24,7 @@ pub(crate) async fn drain(config: &Config) -> Result<()> {
         return Ok(());
     }
     let credentials = Credentials::load(&config.tls)?;
-    let known = StateStore::open(config)?.read()?.assignment.schedulers;
+    let known = StateStore::open(config)?.read()?.assignment.schedulers.clone();
     let schedulers: Vec<SocketAddr> = known.into_iter().chain(config.schedulers.iter().copied()).collect();
     let (started, mut answered, mut last) = (Instant::now(), Instant::now(), String::new());
     while started.elapsed() < within {

@@ -270,7 +270,7 @@ impl Session {
     /// the leader must know which peers it has to tell when the lease would expire in a partition.
     async fn forward_assignment(&mut self, meets_peers: bool) -> Result<()> {
         let generation = self.assignment.generation;
-        self.agent.node.send(NodeMessage::Assigned(Box::new(self.assignment.clone()))).await;
+        self.agent.node.send(NodeMessage::Assigned(Arc::new(self.assignment.clone()))).await;
         self.sources.checkpoints.mark_changed();
         if meets_peers {
             let mut accepted = self.agent.node.watch_assignment();

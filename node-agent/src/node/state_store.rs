@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 /// On-disk store for the node's cluster membership and its assignment (desired state).
 #[derive(Debug)]
@@ -38,7 +39,7 @@ pub(crate) struct StateStore {
 pub(crate) struct PersistedState {
     pub(crate) membership: Membership,
     /// The last assignment (desired state) that the node has accepted from a leader since the machine booted.
-    pub(crate) assignment: Assignment,
+    pub(crate) assignment: Arc<Assignment>,
 }
 
 /// The node's cluster membership, which survives a reboot.
@@ -63,7 +64,7 @@ struct MembershipFile {
 #[derive(Serialize, Deserialize)]
 struct AssignmentFile {
     boot_id: String,
-    assignment: Assignment,
+    assignment: Arc<Assignment>,
 }
 
 /// The part of `last-assignment.json` that an agent needs to start.
@@ -106,11 +107,15 @@ impl StateStore {
             None
         });
         let accepted = accepted.filter(|accepted| accepted.boot_id == self.boot_id);
-        let assignment =
-            accepted.map_or(Assignment { schedulers, ..Assignment::default() }, |file| file.assignment);
+        let assignment = accepted.map_or(Assignment { schedulers, ..Assignment::default() }, |file| {
+            Arc::unwrap_or_clone(file.assignment)
+        });
         let synced = read_json::<PositionOnly>(&self.synced_path())?.and_then(|file| file.position);
         let position = LogPosition::latest([synced, assignment.position]);
-        Ok(PersistedState { membership, assignment: Assignment { generation: 0, position, ..assignment } })
+        Ok(PersistedState {
+            membership,
+            assignment: Arc::new(Assignment { generation: 0, position, ..assignment }),
+        })
     }
 
     /// Durably writes a copy of the node's assignment, which survives a reboot. Blocks on fsync.
@@ -128,7 +133,7 @@ impl StateStore {
     pub(crate) fn write(&self, state: &PersistedState) -> Result<()> {
         let accepted = AssignmentFile { boot_id: self.boot_id.clone(), assignment: state.assignment.clone() };
         let written = write_json(&self.assignment_path(), &accepted);
-        let (membership, schedulers) = (state.membership.clone(), accepted.assignment.schedulers);
+        let (membership, schedulers) = (state.membership.clone(), state.assignment.schedulers.clone());
         self.write_membership(MembershipFile { membership, schedulers }).and(written)
     }
 
@@ -157,7 +162,10 @@ mod tests {
         let place =
             NodeAddressing { cidr: "10.88.0.0/16".parse().unwrap(), overlay_ip: [10, 88, 0, 1].into() };
         let membership = Membership { place: Some(place), lease_ms: 5 };
-        PersistedState { membership, assignment: Assignment { generation: 7, ..Assignment::default() } }
+        PersistedState {
+            membership,
+            assignment: Arc::new(Assignment { generation: 7, ..Assignment::default() }),
+        }
     }
 
     #[test]
@@ -165,8 +173,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(open_store(dir.path()).read().unwrap(), PersistedState::default());
         open_store(dir.path()).write(&sample_state()).unwrap();
-        let assignment = Assignment { generation: 0, ..sample_state().assignment };
-        assert_eq!(open_store(dir.path()).read().unwrap(), PersistedState { assignment, ..sample_state() });
+        let assignment = Assignment { generation: 0, ..Assignment::clone(&sample_state().assignment) };
+        assert_eq!(
+            open_store(dir.path()).read().unwrap(),
+            PersistedState { assignment: assignment.into(), ..sample_state() }
+        );
     }
 
     #[test]
@@ -193,16 +204,13 @@ mod tests {
         let found = open_store(dir.path());
         std::fs::remove_dir_all(dir.path().join("run")).unwrap();
         assert!(found.write(&sample_state()).is_err());
-        assert_eq!(
-            found.read().unwrap(),
-            PersistedState { assignment: Assignment::default(), ..sample_state() }
-        );
+        assert_eq!(found.read().unwrap(), PersistedState { assignment: Arc::default(), ..sample_state() });
     }
 
     #[test]
     fn reboot_keeps_the_schedulers() {
         let (dir, mut state) = (tempfile::tempdir().unwrap(), sample_state());
-        state.assignment.schedulers = ["10.0.0.4:7000".parse().unwrap()].into();
+        Arc::make_mut(&mut state.assignment).schedulers = ["10.0.0.4:7000".parse().unwrap()].into();
         open_store(dir.path()).write(&state).unwrap();
         let rebooted = StateStore { boot_id: "another".into(), ..open_store(dir.path()) };
         assert_eq!(rebooted.read().unwrap().assignment.schedulers, state.assignment.schedulers);
@@ -213,10 +221,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         open_store(dir.path()).write(&sample_state()).unwrap();
         let rebooted = StateStore { boot_id: "another".into(), ..open_store(dir.path()) };
-        assert_eq!(
-            rebooted.read().unwrap(),
-            PersistedState { assignment: Assignment::default(), ..sample_state() }
-        );
+        assert_eq!(rebooted.read().unwrap(), PersistedState { assignment: Arc::default(), ..sample_state() });
         std::fs::write(rebooted.assignment_path(), b"{\"boot_id\":").unwrap();
         assert_eq!(rebooted.read().unwrap().membership, sample_state().membership);
     }
@@ -226,9 +231,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let at =
             |index| LogPosition { cluster: dray_model::ClusterId(1), generation: 1, leadership: 2, index };
-        let assignment = Assignment { position: Some(at(9)), ..sample_state().assignment };
-        open_store(dir.path()).write(&PersistedState { assignment, ..sample_state() }).unwrap();
-        let synced = Assignment { position: Some(at(7)), ..sample_state().assignment };
+        let assignment =
+            Assignment { position: Some(at(9)), ..Assignment::clone(&sample_state().assignment) };
+        open_store(dir.path())
+            .write(&PersistedState { assignment: assignment.into(), ..sample_state() })
+            .unwrap();
+        let synced = Assignment { position: Some(at(7)), ..Assignment::clone(&sample_state().assignment) };
         open_store(dir.path()).write_synced(&synced).unwrap();
         assert_eq!(open_store(dir.path()).read().unwrap().assignment.position, Some(at(9)));
         let rebooted = StateStore { boot_id: "another".into(), ..open_store(dir.path()) };

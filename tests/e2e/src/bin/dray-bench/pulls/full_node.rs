@@ -35,13 +35,13 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
         let dray = Engine::dray(cluster)?;
         let podman = Engine::podman(cluster, dir.path())?;
 
-        // The medians leave out the first round, which pulls the image. podman may not be installed.
+        // The first round pulls the image, which hardly moves the medians.
         for _ in 0..STARTS {
             switch_node(cluster, "node-2", "node-1")?;
             full.push(run_ms(&dray, &image)?);
             switch_node(cluster, "node-1", "node-2")?;
             empty.push(run_ms(&dray, &image)?);
-            theirs.extend(run_ms(&podman, &image));
+            theirs.push(run_ms(&podman, &image)?);
         }
         Ok(())
     })?;
