@@ -116,7 +116,8 @@ fn delete_missing_data(world: &mut World) -> bool {
     ops.is_empty()
 }
 
-fn request(world: &mut World, op: &Op) {
+/// Sends an operation to whichever scheduler leads.
+pub(crate) fn request(world: &mut World, op: &Op) {
     for leader in world
         .schedulers
         .values_mut()

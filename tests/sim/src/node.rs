@@ -180,6 +180,8 @@ pub struct Node {
     pub up: bool,
     /// Whether the machine is powered off. Unlike after a reboot, it doesn't come back by itself.
     pub off: bool,
+    /// Whether an upgrade keeps the machine's daemon from starting.
+    pub is_broken: bool,
     pub clock: DriftingClock,
     pub kernel: Kernel,
     /// Checkpoint files on the node's disk.
@@ -235,6 +237,7 @@ impl Node {
             boot: 1,
             up: false,
             off: false,
+            is_broken: false,
             clock,
             kernel: Kernel::default(),
             checkpoint_files: BTreeMap::new(),
@@ -492,24 +495,33 @@ impl Node {
         })
     }
 
-    fn about(&self) -> NodeInfo {
+    pub(crate) fn about(&self) -> NodeInfo {
         let network = u32::from(Ipv4Addr::new(10, 77, 0, 0));
         let underlay_ip = Ipv4Addr::from(network + u32::try_from(self.id).unwrap_or_default());
         // One node in four has no dirty page tracking, and falls back to stop-and-copy.
         let engines =
             (!self.id.is_multiple_of(4)).then_some(TrackingEngine::WriteProtect).into_iter().collect();
+        // One in three isn't on the network of the floating IPs.
+        let lan = "10.78.0.1/16".parse().ok().filter(|_| self.id % 3 != 2);
         NodeInfo {
             boot_id: format!("boot-{}", self.boot),
-            labels: Labels::new(),
+            labels: Labels::from([("zone".into(), (self.id % 2).to_string())]),
             capacity: ResourceAmounts {
                 cpu_millis: 4_000,
-                memory_bytes: 1 << 30,
+                memory_bytes: (4 + self.id % 3) << 28,
                 pids: 1_000,
                 disk_bytes: 0,
             },
             peer_address: SocketAddr::from((underlay_ip, 7100)),
             underlay_ip,
-            capabilities: Capabilities { criu: "4.2.1".into(), cpus: 4, engines, ..Capabilities::default() },
+            capabilities: Capabilities {
+                criu: "4.2.1".into(),
+                cpus: 4,
+                engines,
+                firewall: true,
+                addresses: lan.into_iter().collect(),
+                ..Capabilities::default()
+            },
         }
     }
 }

@@ -353,7 +353,7 @@ pub fn counter_value(state: &State) -> u64 {
     label.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-fn workload(name: &str) -> WorkloadName {
+pub(crate) fn workload(name: &str) -> WorkloadName {
     name.parse().expect("a valid name")
 }
 

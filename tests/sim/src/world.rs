@@ -41,6 +41,8 @@ pub struct World {
     pub operator_errors: OperatorErrors,
     /// Whether a restore or a recovery has happened, or is about to.
     pub has_lost_log: bool,
+    /// Whether a maintenance breaks the machines that it reboots.
+    pub has_bad_upgrade: bool,
     pub(crate) check: InvariantChecker,
     events: u64,
 }
@@ -161,6 +163,7 @@ impl World {
             phase_faults,
             operator_errors: OperatorErrors::default(),
             has_lost_log: false,
+            has_bad_upgrade: false,
             check,
             events: 0,
         }
@@ -192,7 +195,8 @@ impl World {
     }
 
     /// Runs the fault injection phase, then waits for convergence. Every third seed continues with operator
-    /// errors on the control plane, and another third with a restore or a recovery. Fails on the first invariant violation.
+    /// errors on the control plane, another third with a restore or a recovery, and the rest with day-two operations.
+    /// Fails on the first invariant violation.
     pub fn run(&mut self) -> Result<(), InvariantViolation> {
         self.start();
         self.run_until(2)?;
@@ -208,6 +212,9 @@ impl World {
         self.user.history.check()?;
         if self.seed % 3 == 1 {
             disaster::run(self, backups)?;
+        }
+        if self.seed % 3 == 2 {
+            crate::operations::run(self)?;
         }
         if self.seed.is_multiple_of(3) {
             // Let in-flight user requests finish first, because they could legitimately stop tasks.

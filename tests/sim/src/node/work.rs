@@ -7,6 +7,7 @@ use super::{Node, NodeTimer, exited, number_of};
 use crate::fabric::{ContainerStart, Fabric};
 use crate::failpoints::Failpoint;
 use crate::kernel::{Container, ContainerState};
+use crate::operations::DAEMON;
 use agent_core::{InstanceAction, InstanceEvent, InstanceStage};
 use dray_model::assignment::{CheckpointAssignment, MigrationAssignment, TaskAssignment};
 use dray_model::ids::InstanceId;
@@ -167,7 +168,7 @@ impl Node {
     fn perform(&mut self, id: &InstanceId, job: Job, fabric: &mut Fabric) -> Option<InstanceEvent> {
         let fails = fabric.rng.chance(40);
         match job.task {
-            JobKind::Start(_) if fails => {
+            JobKind::Start(_) if fails || (self.is_broken && id.task.workload.as_str() == DAEMON) => {
                 Some(InstanceEvent::StartFailed { message: "injected failure".into() })
             }
             JobKind::Start(task) if task.restore.is_some() => self.unpack(id, job.number, fabric),
