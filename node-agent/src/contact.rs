@@ -1,81 +1,106 @@
-//! Tracks the agent's last contact with a leader, and the resulting lease under which containers may run.
+//! Holds the node's lease ([`agent_core::fence`]), and saves it for the agent's next start.
 //!
-//! A lease starts when the last acknowledged heartbeat was *sent* (see [`agent_core::fence`]). All timestamps
-//! are milliseconds since boot, because that clock keeps counting while the machine is suspended.
+//! Times are milliseconds since boot, because that clock keeps counting while the machine is suspended.
 
-use agent_core::fence;
-use dray_linux::clock::boot_ms;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::Notify;
+
+use agent_core::fence::NodeLease;
+use anyhow::Result;
+use dray_linux::clock::boot_ms;
+use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// How long starting a container waits for the node's expired lease (its right to run containers) to be
-/// renewed.
+use crate::files::{read_json, remove_file, write_json};
+use crate::machine::Config;
+
+/// How long a container's start waits for an expired lease to be renewed.
 const LEASE_RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The agent's last contact with the leading scheduler, and the resulting lease (time-limited right to run
-/// containers).
-#[derive(Debug, Default)]
+/// The agent's last contact with the leading scheduler, and the resulting lease.
+#[derive(Debug)]
 pub(crate) struct LeaderContact {
-    /// When the last acknowledged heartbeat was sent. Zero if there was none.
-    sent_ms: AtomicU64,
-    /// When this node last confirmed a control plane outage (no node can reach a leader). Zero if never.
-    outage_ms: AtomicU64,
-    /// Duration of the node's lease (its right to run containers). Zero until known.
-    lease_ms: AtomicU64,
-    renewed: Notify,
+    lease: watch::Sender<NodeLease>,
+    path: PathBuf,
+    boot_id: String,
+    is_assignment_saved: AtomicBool,
 }
 
 impl LeaderContact {
-    /// Records that a leader acknowledged the heartbeat sent at `sent_ms`, along with the lease duration.
-    pub(crate) fn acknowledge(&self, sent_ms: u64, lease: Duration) {
-        self.set_lease_duration(lease);
-        self.sent_ms.fetch_max(sent_ms, Ordering::Relaxed);
-        self.renewed.notify_waiters();
+    /// Takes over the lease of the previous agent, if that ran since the machine booted.
+    pub(crate) fn open(config: &Config) -> Result<LeaderContact> {
+        let path = config.run_dir.join("lease.json");
+        let boot_id = config.boot_id()?;
+        let lease = match read_json::<(String, NodeLease)>(&path) {
+            Ok(Some((boot, lease))) if boot == boot_id => lease,
+            Ok(_) | Err(_) => NodeLease { heard_ms: boot_ms(), ..NodeLease::default() },
+        };
+
+        Ok(LeaderContact {
+            lease: watch::Sender::new(lease),
+            path,
+            boot_id,
+            is_assignment_saved: true.into(),
+        })
     }
 
-    /// Returns when the node's lease expires, in milliseconds since boot. If it has expired, waits up to
-    /// [`LEASE_RENEWAL_TIMEOUT`] for a renewal.
-    pub(crate) async fn lease(&self) -> Option<u64> {
-        let renewed = self.renewed.notified();
-        if self.remaining().is_zero() {
-            let _ = timeout(LEASE_RENEWAL_TIMEOUT, renewed).await;
-        }
-        Some(self.expires_ms()).filter(|ends_ms| *ends_ms > boot_ms())
+    pub(crate) fn current(&self) -> NodeLease {
+        *self.lease.borrow()
     }
 
-    /// How many milliseconds ago the last acknowledged heartbeat was sent.
-    pub(crate) fn age_ms(&self) -> Option<u64> {
-        let sent_ms = self.sent_ms.load(Ordering::Relaxed);
-        (sent_ms > 0).then(|| boot_ms().saturating_sub(sent_ms))
+    /// Records a leader's welcome.
+    pub(crate) fn welcome(&self, duration_ms: u64) {
+        self.update(|lease| *lease = NodeLease { duration_ms, heard_ms: boot_ms(), ..*lease });
     }
 
-    /// Time left until the lease expires.
-    pub(crate) fn remaining(&self) -> Duration {
-        Duration::from_millis(self.expires_ms().saturating_sub(boot_ms()))
+    /// Records that a leader has acknowledged the heartbeat sent at `sent_ms`.
+    pub(crate) fn acknowledge(&self, sent_ms: u64) {
+        self.update(|lease| {
+            lease.heard_ms = boot_ms();
+            lease.renew(sent_ms);
+        });
     }
 
-    /// When the node's lease expires, in milliseconds since boot. Zero if the node has not had a lease yet.
-    pub(crate) fn expires_ms(&self) -> u64 {
-        match self.sent_ms.load(Ordering::Relaxed).max(self.outage_ms.load(Ordering::Relaxed)) {
-            0 => 0,
-            sent_ms => fence::expiry_ms(self.lease_duration(), sent_ms),
-        }
-    }
-
-    /// Extends the node's lease during a control plane outage, so that it counts from `outage_ms`, a time at
-    /// which no node could reach a leader.
+    /// Renews the lease from a time at which the cluster had no leader.
     pub(crate) fn extend(&self, outage_ms: u64) {
-        self.outage_ms.store(outage_ms, Ordering::Relaxed);
+        self.update(|lease| lease.renew(outage_ms));
     }
 
-    /// The full duration of a lease.
-    pub(crate) fn lease_duration(&self) -> Duration {
-        Duration::from_millis(self.lease_ms.load(Ordering::Relaxed))
+    /// The next agent must not use the lease for the tasks of an outdated assignment.
+    pub(crate) fn set_assignment_saved(&self, is_saved: bool) {
+        if self.is_assignment_saved.swap(is_saved, Ordering::Relaxed) != is_saved {
+            self.update(|_| {});
+        }
     }
 
-    pub(crate) fn set_lease_duration(&self, lease: Duration) {
-        self.lease_ms.store(u64::try_from(lease.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    /// Returns when a task's lease expires. If it has, waits briefly for a renewal.
+    pub(crate) async fn lease(&self, task_lease_ms: u64) -> Option<u64> {
+        let mut leases = self.lease.subscribe();
+        let valid = leases.wait_for(|lease| lease.expiry_ms(task_lease_ms) > boot_ms());
+        let lease = timeout(LEASE_RENEWAL_TIMEOUT, valid).await.ok()?.ok()?;
+
+        Some(lease.expiry_ms(task_lease_ms))
+    }
+
+    pub(crate) fn is_valid(&self, task_lease_ms: u64) -> bool {
+        self.current().expiry_ms(task_lease_ms) > boot_ms()
+    }
+
+    /// For how long at least the node hasn't heard from a leader.
+    pub(crate) fn silence_ms(&self) -> u64 {
+        self.current().silence_ms(boot_ms())
+    }
+
+    fn update(&self, change: impl FnOnce(&mut NodeLease)) {
+        self.lease.send_modify(|lease| {
+            change(lease);
+
+            let is_saved = self.is_assignment_saved.load(Ordering::Relaxed)
+                && write_json(&self.path, &(&self.boot_id, *lease)).is_ok();
+            if !is_saved && let Err(error) = remove_file(&self.path) {
+                tracing::error!("failed to discard the saved lease: {error:#}");
+            }
+        });
     }
 }

@@ -202,6 +202,6 @@ impl FloatingIps {
     }
 
     fn has_lease(&self, task: &TaskAssignment) -> bool {
-        !task.on_node_loss.is_leased() || !self.contact.remaining().is_zero()
+        !task.on_node_loss.is_leased() || self.contact.is_valid(task.lease_ms)
     }
 }

@@ -27,7 +27,6 @@ pub(crate) enum NodeMessage {
     Joined {
         /// The cluster's address range and this node's address in it.
         place: NodeAddressing,
-        lease_ms: u64,
     },
     /// The leader sent a new assignment (desired state) for this node.
     Assigned(Arc<Assignment>),

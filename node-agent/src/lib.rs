@@ -152,7 +152,7 @@ pub fn run(options: &Options) -> Result<()> {
 async fn serve(config: Config) -> Result<()> {
     let machine = Machine::open(config).await?;
     let (node, channels) = NodeHandle::new();
-    let contact = Arc::new(LeaderContact::default());
+    let contact = Arc::new(LeaderContact::open(&machine.config)?);
     let transfers = Transfers::default();
     let images = Images::new(&machine, &node);
     let checkpoints = Checkpoints::open(&machine, &node)?;
@@ -165,7 +165,7 @@ async fn serve(config: Config) -> Result<()> {
     let secret_updates = lifecycle.secrets.clone().run_updater();
     let limit_enforcer = lifecycle::enforce_node_limits(lifecycle.clone());
     let parts = ActionContext { lifecycle, source, target, probe_locks: ProbeLocks::default() };
-    let actor = NodeActor::restore(parts.clone(), channels, &contact).await?;
+    let actor = NodeActor::restore(parts.clone(), channels).await?;
     checkpoint::scan_store(&checkpoints).await?;
     let volumes = VolumeService::new(&machine, &node);
     let (usage, samples) = (watch::Sender::default(), usage::RecentSamples::default());

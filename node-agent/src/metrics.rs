@@ -95,7 +95,8 @@ impl Exporter {
     }
 
     fn scrape(&self) -> String {
-        let (machine, age_ms) = (&self.machine, self.contact.age_ms());
+        let (machine, age_ms) =
+            (&self.machine, self.contact.current().renewed_ms.map(|_| self.contact.silence_ms()));
         let mut scrape = Scrape::new(machine.credentials.certificate().map(|own| own.expires_ms));
         let capacity = machine.about.capacity;
         scrape.add("machine_cpu_cores", "CPU that the node offers", capacity.cpu_millis as f64 / 1000.0);

@@ -10,13 +10,12 @@ mod state_store;
 
 pub(crate) use perform::ActionContext;
 
-use crate::contact::LeaderContact;
 use crate::handle::{IncomingMigration, NodeChannels, NodeMessage, publish};
 use crate::instance::thaw_all;
 use crate::lifecycle;
 use crate::machine::{Machine, blocking};
 use agent_core::observed::{ContainerRun, probe_targets};
-use agent_core::reconcile::{mark_started, waiting_instance};
+use agent_core::reconcile::{ReconcilePlan, mark_started, reconcile_restarts, waiting_instance};
 use agent_core::{
     InstanceAction, InstanceEvent, InstanceStage, ObservedState, StatusReports, instances_to_resize,
     reconcile,
@@ -60,18 +59,13 @@ pub(crate) struct NodeActor {
 impl NodeActor {
     /// Loads the node's persisted assignment (desired state) and adopts the containers left by a previous
     /// agent process.
-    pub(crate) async fn restore(
-        parts: ActionContext,
-        channels: NodeChannels,
-        contact: &LeaderContact,
-    ) -> Result<NodeActor> {
+    pub(crate) async fn restore(parts: ActionContext, channels: NodeChannels) -> Result<NodeActor> {
         let machine = parts.lifecycle.machine.clone();
         let persisted = StateStore::open(&machine.config)?;
         let state = persisted.read()?;
         if let Some(place) = state.membership.place {
             machine.join(place).await?;
         }
-        contact.set_lease_duration(Duration::from_millis(state.membership.lease_ms));
         channels.assignment.send_replace(state.assignment.clone());
         if let Err(error) = machine.blocking(thaw_all).await {
             tracing::error!("failed to thaw volumes left frozen by a previous agent: {error:#}");
@@ -133,8 +127,8 @@ impl NodeActor {
 
     async fn handle_message(&mut self, message: NodeMessage) -> Result<()> {
         match message {
-            NodeMessage::Joined { place, lease_ms } => {
-                self.state.membership = Membership { place: Some(place), lease_ms };
+            NodeMessage::Joined { place } => {
+                self.state.membership = Membership { place: Some(place) };
                 // Persist first: if the addressing has changed, joining fails and the agent exits, then uses
                 // the new addressing on restart.
                 self.persist().await;
@@ -182,6 +176,7 @@ impl NodeActor {
     async fn persist(&mut self) {
         let (persisted, state) = (self.store.clone(), self.state.clone());
         let written = blocking(move || persisted.write(&state)).await;
+        self.parts.lifecycle.contact.set_assignment_saved(written.is_ok());
         self.persist_retry_at_ms = written.is_err().then(|| unix_ms() + PERSIST_RETRY_MS);
         if let Err(error) = written {
             tracing::warn!("failed to persist the assignment; retrying: {error:#}");
@@ -199,21 +194,24 @@ impl NodeActor {
     /// Starts all reconcile actions that are due and publishes the status reports for the leader. Returns
     /// when to reconcile next.
     fn act(&mut self) -> Option<u64> {
-        let mut wake = None;
-        // An assignment loaded from disk has generation zero. Start nothing until a leader has sent one.
-        if self.state.assignment.generation > 0 {
-            let now_ms = unix_ms();
-            let plan = reconcile(&self.state.assignment, &self.observed, now_ms);
-            for (id, action) in plan.actions {
-                mark_started(&mut self.observed, &id, &action, now_ms);
-                self.spawn(id, action);
+        let now_ms = unix_ms();
+        // An assignment loaded from disk has generation zero.
+        let plan = match self.state.assignment.generation {
+            0 if self.parts.lifecycle.contact.is_valid(0) => {
+                reconcile_restarts(&self.state.assignment, &self.observed, now_ms)
             }
-            wake = plan.wake_at_ms;
+            0 => ReconcilePlan::default(),
+            _ => reconcile(&self.state.assignment, &self.observed, now_ms),
+        };
+        for (id, action) in plan.actions {
+            mark_started(&mut self.observed, &id, &action, now_ms);
+            self.spawn(id, action);
         }
+
         let reports = Arc::new(StatusReports::new(&self.state.assignment, &self.observed));
         publish(&self.reports, reports);
         publish(&self.runs, probe_targets(&self.state.assignment, &self.observed));
-        wake
+        plan.wake_at_ms
     }
 
     fn spawn(&mut self, id: InstanceId, action: InstanceAction) {
@@ -245,7 +243,8 @@ impl NodeActor {
             let id = task.instance();
             let runs = self.observed.instances.contains_key(&id);
             if runs && task.on_node_loss.is_leased() {
-                tokio::spawn(lifecycle::renew(self.parts.lifecycle.clone(), id));
+                let expires_ms = self.parts.lifecycle.contact.current().expiry_ms(task.lease_ms);
+                tokio::spawn(lifecycle::renew(self.parts.lifecycle.clone(), id, expires_ms));
             }
         }
     }

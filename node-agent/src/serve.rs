@@ -22,15 +22,14 @@ use crate::floating_ips::FloatingIps;
 use crate::handle::NodeHandle;
 use crate::images::Images;
 use crate::instance::InstanceContainer;
-use crate::lifecycle;
 use crate::machine::Machine;
-use crate::metrics;
 use crate::probe::ProbeLocks;
 use crate::receive::{self, MigrationTarget};
 use crate::rpc::{self, ResponseStream};
 use crate::send::{self, MigrationSource};
 use crate::usage::RecentSamples;
 use crate::volumes::{self, VolumeService};
+use crate::{lifecycle, metrics};
 use anyhow::{Context as _, Result};
 use dray_model::NodeName;
 use dray_model::ids::InstanceId;
@@ -331,7 +330,7 @@ impl PeerService for AgentService {
 
     async fn contact(&self, request: Request<ContactRequest>) -> RpcResult<ContactResponse> {
         require_node(&request)?;
-        Ok(Response::new(ContactResponse { age_ms: self.contact.age_ms() }))
+        Ok(Response::new(ContactResponse { silence_ms: self.contact.silence_ms() }))
     }
 }
 

@@ -58,6 +58,20 @@ pub enum DiscoveryError {
 }
 
 impl DiscoveryError {
+    fn redirect(&self) -> Option<&str> {
+        let DiscoveryError::Refused { scheduler, status } = self else { return None };
+        leader_hint(status).filter(|leader| leader != scheduler)
+    }
+
+    fn is_unreachable(&self) -> bool {
+        match self {
+            DiscoveryError::Channel(_) => false,
+            DiscoveryError::Timeout(_) => true,
+            // A status that a scheduler has sent has no source.
+            DiscoveryError::Refused { status, .. } => std::error::Error::source(status).is_some(),
+        }
+    }
+
     /// Whether the cluster is on hold, and so wants the node's assignment.
     pub fn is_on_hold(&self) -> bool {
         matches!(self, DiscoveryError::Refused { status, .. } if Reason::of(status) == Some(Reason::ClusterOnHold))
@@ -86,8 +100,6 @@ pub struct LeaderDiscovery {
     schedulers: Vec<SocketAddr>,
     /// Index of the next scheduler to try.
     next: usize,
-    /// The Raft leader's address, if a follower has provided it in a redirect.
-    leader_hint: Option<String>,
     backoff: Duration,
     channels: BTreeMap<String, Channel>,
 }
@@ -102,15 +114,14 @@ impl LeaderDiscovery {
         settings: fn(Endpoint) -> Endpoint,
     ) -> LeaderDiscovery {
         let schedulers = schedulers.to_vec();
-        let (leader_hint, channels) = (None, BTreeMap::new());
+
         LeaderDiscovery {
             credentials,
             settings,
             schedulers,
             next: first,
-            leader_hint,
             backoff: BACKOFF_RANGE[0],
-            channels,
+            channels: BTreeMap::new(),
         }
     }
 
@@ -119,8 +130,8 @@ impl LeaderDiscovery {
         self.schedulers = schedulers;
     }
 
-    /// Requests a session from the next scheduler, and follows any redirect to the leader. The timeout
-    /// applies to each attempt.
+    /// Requests a session from the next scheduler, and follows any redirect to the leader, through that
+    /// scheduler if need be. The timeout applies to each attempt.
     ///
     /// # Errors
     /// Fails if the last scheduler tried refused or timed out. Call [`LeaderDiscovery::back_off`] before
@@ -130,42 +141,46 @@ impl LeaderDiscovery {
         hello: Hello,
         attempt_timeout: Duration,
     ) -> Result<LeaderSession, DiscoveryError> {
+        let mut scheduler = self.schedulers[self.next % self.schedulers.len()].to_string();
+        let mut follower = None;
         loop {
-            let (scheduler, channel) = self.next_candidate()?;
-            let mut client = SessionServiceClient::new(channel).max_decoding_message_size(MESSAGE_MAX);
-            let (sender, outgoing) = mpsc::channel(SEND_QUEUE_CAPACITY);
-            // Cannot fail: the queue is empty and its receiver is still in scope.
-            let _ = sender.try_send(AgentMessage { message: Some(Message::Hello(hello.clone())) });
-            let status = match timeout(attempt_timeout, client.attach(ReceiverStream::new(outgoing))).await {
-                Ok(Ok(response)) => {
-                    self.on_leader_found(&scheduler);
-                    return Ok(LeaderSession { scheduler, sender, receiver: response.into_inner() });
-                }
-                Ok(Err(status)) => status,
-                Err(_) => return Err(DiscoveryError::Timeout(scheduler)),
-            };
-            match leader_hint(&status) {
-                Some(leader) if leader != scheduler => self.leader_hint = Some(leader.into()),
-                _ => return Err(DiscoveryError::Refused { scheduler, status }),
+            let channel = self.channel(&scheduler)?;
+            let mut attached = request_session(&scheduler, channel.clone(), &hello, attempt_timeout).await;
+            if attached.as_ref().is_err_and(DiscoveryError::is_unreachable)
+                && let Some(follower) = follower
+                && let Ok(relay) = crate::relay::open(follower).await
+            {
+                let relayed = self.connect(&relay.to_string())?;
+                attached = request_session(&scheduler, relayed, &hello, attempt_timeout).await;
             }
+
+            match attached.as_ref().err().and_then(DiscoveryError::redirect) {
+                Some(leader) => scheduler = leader.into(),
+                None => return attached.inspect(|_| self.on_leader_found(&scheduler)),
+            }
+            follower = Some(channel);
         }
     }
 
-    /// Returns the address of the next scheduler to try, and a channel to it.
-    fn next_candidate(&mut self) -> Result<(String, Channel), ChannelError> {
-        let next = || self.schedulers[self.next % self.schedulers.len()].to_string();
-        let address = self.leader_hint.take().unwrap_or_else(next);
-        if let Some(channel) = self.channels.get(&address) {
-            return Ok((address, channel.clone()));
+    fn channel(&mut self, address: &str) -> Result<Channel, ChannelError> {
+        if let Some(channel) = self.channels.get(address) {
+            return Ok(channel.clone());
         }
-        let channel = self.credentials.channel_with(&address, ExpectedPeer::AnyScheduler, self.settings)?;
-        self.channels.insert(address.clone(), channel.clone());
-        Ok((address, channel))
+
+        let channel = self.connect(address)?;
+        self.channels.insert(address.into(), channel.clone());
+        Ok(channel)
+    }
+
+    fn connect(&self, address: &str) -> Result<Channel, ChannelError> {
+        self.credentials.channel_with(address, ExpectedPeer::AnyScheduler, self.settings)
     }
 
     /// Resets the back-off once the leader is found, and closes the connections to all other schedulers.
     fn on_leader_found(&mut self, leader: &str) {
         self.backoff = BACKOFF_RANGE[0];
+        // When the session ends, another scheduler is asked first.
+        self.next = self.schedulers.iter().position(|one| one.to_string() == leader).unwrap_or(self.next);
         self.channels.retain(|address, _| address == leader);
     }
 
@@ -174,5 +189,24 @@ impl LeaderDiscovery {
         self.next += 1;
         tokio::time::sleep(self.backoff).await;
         self.backoff = (self.backoff * 2).min(BACKOFF_RANGE[1]);
+    }
+}
+
+async fn request_session(
+    scheduler: &str,
+    channel: Channel,
+    hello: &Hello,
+    limit: Duration,
+) -> Result<LeaderSession, DiscoveryError> {
+    let scheduler = scheduler.to_owned();
+    let mut client = SessionServiceClient::new(channel).max_decoding_message_size(MESSAGE_MAX);
+    let (sender, outgoing) = mpsc::channel(SEND_QUEUE_CAPACITY);
+    // Cannot fail: the queue is empty and its receiver is still in scope.
+    let _ = sender.try_send(AgentMessage { message: Some(Message::Hello(hello.clone())) });
+
+    match timeout(limit, client.attach(ReceiverStream::new(outgoing))).await {
+        Ok(Ok(response)) => Ok(LeaderSession { scheduler, sender, receiver: response.into_inner() }),
+        Ok(Err(status)) => Err(DiscoveryError::Refused { scheduler, status }),
+        Err(_) => Err(DiscoveryError::Timeout(scheduler)),
     }
 }

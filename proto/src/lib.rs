@@ -20,6 +20,7 @@ pub mod connect;
 pub mod convert;
 pub mod discovery;
 pub mod join;
+pub mod relay;
 pub mod status;
 pub mod time;
 pub mod tls;

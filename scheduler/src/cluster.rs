@@ -172,7 +172,7 @@ impl Cluster {
         not_leader(self.leader_address().as_deref())
     }
 
-    fn leader_address(&self) -> Option<String> {
+    pub(crate) fn leader_address(&self) -> Option<String> {
         let leader = self.handle.status().leader?;
         let address = if leader == self.id { self.address } else { self.peers.address(leader)? };
         Some(address.to_string())

@@ -24,13 +24,16 @@ use dray_model::{NodeName, VolumeDir};
 use dray_proto::convert::ValidationError;
 use dray_proto::internal as wire;
 use dray_proto::tls::Certificate;
+use futures::StreamExt;
+use futures::stream::BoxStream;
 use prost::Message as _;
 use scheduler_core::apply::plan_record_volumes;
 use scheduler_core::state::HeldNode;
 use scheduler_core::{ClusterVersion, Command, Op, Reply, State};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::net::TcpStream;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -43,6 +46,8 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a connecting node agent is kept waiting for a Raft leader election to finish. Shorter than the
 /// agent's own timeout.
 const ELECTION_WAIT: Duration = Duration::from_secs(2);
+/// Keeps nodes from using up a follower's descriptors.
+const RELAYS_MAX: usize = 512;
 /// Maximum number of messages queued for a slow agent.
 const SESSION_QUEUE_LEN: usize = 64;
 /// Maximum size of a session message from an agent.
@@ -142,6 +147,22 @@ struct Attachment {
 #[tonic::async_trait]
 impl session_service_server::SessionService for SessionService {
     type AttachStream = ReceiverStream<Result<wire::SchedulerMessage, Status>>;
+    type RelayStream = BoxStream<'static, Result<wire::RelayedBytes, Status>>;
+
+    async fn relay(&self, request: Request<Streaming<wire::RelayedBytes>>) -> RpcResult<Self::RelayStream> {
+        static RELAYS: Semaphore = Semaphore::const_new(RELAYS_MAX);
+
+        let permit = RELAYS.try_acquire().map_err(|_| Status::resource_exhausted("too many relays"))?;
+        let leader = self.cluster.leader_address().ok_or_else(|| self.cluster.not_leader())?;
+        let stream = TcpStream::connect(leader).await?;
+
+        let (outgoing, responses) = mpsc::channel(1);
+        tokio::spawn(async move {
+            let _permit = permit;
+            dray_proto::relay::copy(stream, request.into_inner(), outgoing).await
+        });
+        Ok(Response::new(ReceiverStream::new(responses).map(Ok).boxed()))
+    }
 
     async fn attach(&self, request: Request<Streaming<wire::AgentMessage>>) -> RpcResult<Self::AttachStream> {
         let (holder, certificate) = (auth::node(&request)?, Certificate::of_request(&request)?);

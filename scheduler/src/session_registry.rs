@@ -5,7 +5,7 @@ use dray_model::{Node, NodeName};
 use parking_lot::Mutex;
 use scheduler_core::admission::Admission;
 use scheduler_core::assignment::CheckpointAssignments;
-use scheduler_core::liveness::{HeartbeatAction, HeartbeatTiming, LivenessTracker};
+use scheduler_core::liveness::{Heartbeat, HeartbeatAction, HeartbeatTiming, LivenessTracker};
 use scheduler_core::{AffectedNodes, Op, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -195,14 +195,13 @@ impl SessionRegistry {
         state.ready_nodes().filter(|node| !node.silent).map(index).min().unwrap_or(0)
     }
 
-    /// Records a node's heartbeat. `generation` identifies the version of the assignment that the node is
-    /// following.
-    pub fn heartbeat(&self, node: &NodeName, session: u64, generation: u64) -> HeartbeatAction {
+    /// Records a node's heartbeat.
+    pub fn heartbeat(&self, node: &NodeName, session: u64, heartbeat: Heartbeat) -> HeartbeatAction {
         let now_ms = self.now_ms();
         let mut term = self.term.lock();
         term.tracker
             .as_mut()
-            .map_or(HeartbeatAction::Close, |tracker| tracker.heartbeat(node, session, generation, now_ms))
+            .map_or(HeartbeatAction::Close, |tracker| tracker.heartbeat(node, session, heartbeat, now_ms))
     }
 
     /// Evaluates the received and missed heartbeats of all nodes.

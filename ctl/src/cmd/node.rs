@@ -1,4 +1,4 @@
-//! `node`: adds and removes machines, approves what a node claims, and revokes its key.
+//! `node`: adds and removes machines, declares one off, approves what a node claims, and revokes its key.
 
 pub(super) mod add;
 mod remove;
@@ -10,8 +10,9 @@ use crate::output::Printer;
 use crate::output::escape::printable;
 use crate::wait::unless_interrupted;
 use dray_client::{CallError, Client, request_id};
+use dray_proto::v1::node_service_client::NodeServiceClient;
 use dray_proto::v1::trust_service_client::TrustServiceClient;
-use dray_proto::v1::{ApproveNodeRequest, RevokeNodeRequest};
+use dray_proto::v1::{ApproveNodeRequest, MarkNodeOffRequest, RevokeNodeRequest};
 use std::process::ExitCode;
 
 const APPROVE_HELP: &str = "\
@@ -23,6 +24,13 @@ Examples:
 
 A node keeps the labels, capacity and address that it has joined with until an admin approves others,
 so a compromised node can't attract other tasks or their traffic.";
+
+const OFF_HELP: &str = "\
+Examples:
+  clusterctl node off node-1 node-2
+
+Make sure first that the machines are powered off: one that is only unreachable would run its tasks
+a second time. A node keeps its volumes, and is ready again when its agent connects.";
 
 const REVOKE_HELP: &str = "\
 Examples:
@@ -57,6 +65,13 @@ enum Command {
         #[arg(short, long, conflicts_with = "claims")]
         yes: bool,
     },
+    /// Declare that machines are off, so that their tasks fail over now
+    #[command(after_help = OFF_HELP)]
+    Off {
+        /// Names of silent or lost nodes
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+    },
     /// Revoke a node's key, because it may be stolen
     #[command(after_help = REVOKE_HELP)]
     Revoke {
@@ -89,6 +104,13 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
                 claims => out.line(format_args!("node/{name} approved: {claims}"))?,
             }
         }
+        Command::Off { nodes } => {
+            for node in nodes {
+                let name = bare_name(ObjectKind::Node, node)?;
+                mark_off(&connection.client()?, &name).await?;
+                out.line(format_args!("node/{name} declared off"))?;
+            }
+        }
         Command::Revoke { node } => {
             let name = bare_name(ObjectKind::Node, node)?;
             revoke(&connection.client()?, &name).await?;
@@ -116,6 +138,14 @@ async fn approve(client: &Client, request: ApproveNodeRequest) -> anyhow::Result
         .call(async |channel| TrustServiceClient::new(channel).approve_node(request.clone()).await)
         .await?
         .claims)
+}
+
+async fn mark_off(client: &Client, name: &str) -> Result<(), CallError> {
+    let request = MarkNodeOffRequest { name: name.into(), request_id: request_id(), ..Default::default() };
+    client
+        .call(async |channel| NodeServiceClient::new(channel).mark_node_off(request.clone()).await)
+        .await
+        .map(drop)
 }
 
 async fn revoke(client: &Client, name: &str) -> Result<(), CallError> {

@@ -118,6 +118,9 @@ impl ApiObject for wire::Node {
 /// Formats a node's status in kubectl's style, such as `Ready,Cordoned`.
 fn status(node: &wire::Node) -> String {
     let mut status = if node.silent { "Silent".into() } else { title(enum_name::of(node.liveness())) };
+    if node.off {
+        status.push_str(",Off");
+    }
     if node.deleting {
         status.push_str(",Deleting");
     } else if node.draining {

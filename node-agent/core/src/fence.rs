@@ -6,73 +6,89 @@
 //! it, before another node may start the task.
 //!
 //! When all schedulers are down, nothing can be rescheduled, and containers must keep running. An agent
-//! without a leader therefore queries the other agents before its lease expires. If more than half of all
-//! nodes (itself included) respond, and none has heard from a leader for three quarters of a lease, there is
-//! no leader and the agent renews its own lease.
+//! without a leader therefore asks the other agents for how long they have heard from none. If that is long
+//! enough for more than half of all nodes, itself included, it renews its own lease. A leader needs half of
+//! the nodes to declare one lost, so at least one of them is in that majority:
 //!
-//! Self-renewal is safe because a leader declares nodes lost only after it has been in contact with at least
-//! half of them for longer than a lease, with no gap of half a lease. Any majority includes one of those
-//! nodes, which reports that contact. Only a leader can renew an expired lease, because the task may already
-//! run elsewhere.
+//! - **No loss is about to be declared**, because that takes 1.25 leases of unbroken contact.
+//! - **None has been declared since the last renewal.** That would have been at least 1.25 leases after it,
+//!   with nodes that had heard the leader within 0.75 leases: half a lease after the renewal, or later.
+//!
+//! The second point also holds for a lease that has expired, so its tasks are thawed.
 
-use std::time::Duration;
+use serde::{Deserialize, Serialize};
 
-/// Returns when a lease expires, on the same clock as `sent_ms`, the send time of the last acknowledged
-/// heartbeat.
-pub fn expiry_ms(lease: Duration, sent_ms: u64) -> u64 {
-    sent_ms.saturating_add(u64::try_from(lease.as_millis()).unwrap_or(u64::MAX))
+/// A node's lease. Times are milliseconds on its monotonic clock. It survives a restart of the agent.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeLease {
+    pub duration_ms: u64,
+    /// When the lease began. `None` if the node has had none, and so can't renew it itself.
+    pub renewed_ms: Option<u64>,
+    /// The node hasn't heard from a leader after this time.
+    pub heard_ms: u64,
 }
 
-/// Whether a task's lease (its time-limited right to run) is in its last quarter. The node agent must then
-/// ask the other nodes whether they have heard from a leader.
-pub fn is_expiring(lease: Duration, remaining: Duration) -> bool {
-    !remaining.is_zero() && remaining <= lease / 4
-}
+impl NodeLease {
+    /// Returns when the lease of a task expires, which may ask for a longer one than the node's.
+    pub fn expiry_ms(&self, task_lease_ms: u64) -> u64 {
+        self.renewed_ms.map_or(0, |renewed_ms| renewed_ms.saturating_add(self.duration_ms.max(task_lease_ms)))
+    }
 
-/// Whether the other nodes' responses show that the cluster has no leader.
-///
-/// `responses` has one entry per *other* node: `None` if the node didn't respond, otherwise the time since
-/// its last contact with a leader, if it ever had one.
-pub fn is_outage(lease: Duration, responses: &[Option<Option<Duration>>]) -> bool {
-    let all = responses.len() + 1;
-    let reached = responses.iter().flatten().count() + 1;
-    let silent = |age: &Option<Duration>| age.is_none_or(|age| age >= lease / 4 * 3);
-    2 * reached > all && responses.iter().flatten().all(silent)
+    /// Lets the lease begin anew: when a heartbeat was sent, or when the peers were asked.
+    pub fn renew(&mut self, at_ms: u64) {
+        self.renewed_ms = self.renewed_ms.max(Some(at_ms));
+    }
+
+    pub fn silence_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_sub(self.heard_ms)
+    }
+
+    /// Whether to ask the peers. Renewing often leaves most of the lease for a second fault.
+    pub fn needs_peers(&self, now_ms: u64) -> bool {
+        let is_due = self.renewed_ms.is_some_and(|renewed_ms| now_ms >= renewed_ms + self.duration_ms / 10);
+        is_due && self.silence_ms(now_ms) >= self.duration_ms / 2
+    }
+
+    /// Whether the peers' answers, all received by `now_ms`, prove that the node isn't lost. Each is a
+    /// peer's [`Self::silence_ms`], or `None` if it didn't respond.
+    pub fn is_outage(&self, answers: &[Option<u64>], now_ms: u64) -> bool {
+        let Some(renewed_ms) = self.renewed_ms else { return false };
+        let age_ms = now_ms.saturating_sub(renewed_ms);
+
+        // A tenth of the age and of the lease allows for clocks that run at different speeds.
+        let since_possible_loss_ms = (age_ms + age_ms / 10).saturating_sub(self.duration_ms * 2 / 5);
+        let required_ms = since_possible_loss_ms.max(self.duration_ms / 4 * 3);
+        let silent = answers.iter().flatten().filter(|silence_ms| **silence_ms >= required_ms).count();
+
+        2 * (silent + 1) > answers.len() + 1
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const LEASE: NodeLease = NodeLease { duration_ms: 10_000, renewed_ms: Some(100_000), heard_ms: 0 };
+
     #[test]
-    fn outage_requires_unanimous_quorum() {
-        let lease = Duration::from_secs(10);
-        let (old, new) = (Some(Some(Duration::from_millis(7_500))), Some(Some(Duration::from_secs(7))));
-        let table: [(&[Option<Option<Duration>>], bool); 7] = [
-            (&[], true),
-            (&[None], false),
-            (&[Some(None)], true),
-            (&[old, None], true),
-            (&[old, new], false),
-            (&[old, None, None], false),
-            (&[old, old, None, None], true),
-        ];
-        for (answers, outage) in table {
-            assert_eq!(is_outage(lease, answers), outage, "{answers:?}");
+    fn task_can_only_lengthen_its_lease() {
+        assert_eq!([0, 5_000, 60_000].map(|ms| LEASE.expiry_ms(ms)), [110_000, 110_000, 160_000]);
+        assert_eq!(NodeLease::default().expiry_ms(60_000), 0);
+    }
+
+    #[test]
+    fn outage_needs_a_majority_that_has_been_silent_long_enough() {
+        for (case, answers, now_ms, expected) in [
+            ("alone", &[][..], 108_000, true),
+            ("two of three", &[Some(8_000), None], 108_000, true),
+            ("two of four", &[Some(8_000), None, None], 108_000, false),
+            ("cut off", &[None, None], 108_000, false),
+            ("the others have a leader", &[Some(900), Some(7_000)], 108_000, false),
+            ("expired during an outage", &[Some(90_000), None], 160_000, true),
+            ("expired before the outage", &[Some(50_000), Some(50_000)], 160_000, false),
+        ] {
+            assert_eq!(LEASE.is_outage(answers, now_ms), expected, "{case}");
         }
-    }
-
-    #[test]
-    fn expired_lease_is_not_expiring() {
-        let lease = Duration::from_secs(8);
-        let expiring = |seconds| is_expiring(lease, Duration::from_secs(seconds));
-        assert_eq!([0, 1, 2, 3, 8].map(expiring), [false, true, true, false, false]);
-    }
-
-    #[test]
-    fn lease_starts_at_heartbeat_send_time() {
-        let lease = Duration::from_secs(10);
-        assert_eq!(expiry_ms(lease, 1_000), 11_000);
-        assert_eq!(expiry_ms(Duration::MAX, 1_000), u64::MAX);
+        assert!(!NodeLease::default().is_outage(&[], 1));
     }
 }

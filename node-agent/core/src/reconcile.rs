@@ -131,6 +131,17 @@ pub fn reconcile(assignment: &Assignment, observed: &ObservedState, now_ms: u64)
     plan
 }
 
+/// Like [`reconcile`], for an assignment that no leader has confirmed since the agent started. Only
+/// restarts containers that have exited.
+pub fn reconcile_restarts(assignment: &Assignment, observed: &ObservedState, now_ms: u64) -> ReconcilePlan {
+    let mut plan = reconcile(assignment, observed, now_ms);
+    plan.actions.retain(|(id, action)| {
+        let has_exited = observed.instances.get(id).is_some_and(|have| have.last_exit.is_some());
+        has_exited && matches!(action, InstanceAction::Start(_))
+    });
+    plan
+}
+
 fn has_other_epoch(observed: &ObservedState, id: &InstanceId) -> bool {
     observed.instances.keys().any(|other| other.task == id.task && other.epoch != id.epoch)
 }

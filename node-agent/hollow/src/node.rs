@@ -71,7 +71,7 @@ async fn run_session(
             _ = beats.tick() => {
                 sequence += 1;
                 let generation = assignment.generation;
-                send(ToScheduler::Heartbeat(wire::Heartbeat { sequence, generation })).await?;
+                send(ToScheduler::Heartbeat(wire::Heartbeat { sequence, generation, is_unanswered: false })).await?;
             }
             received = receiver.message() => {
                 match received?.and_then(|received| received.message) {

@@ -5,7 +5,6 @@ use super::SessionContext;
 use crate::handle::{NodeHandle, NodeMessage};
 use crate::machine::Machine;
 use crate::rpc;
-use agent_core::fence;
 use dray_linux::clock::boot_ms;
 use dray_proto::internal::ContactRequest;
 use futures::future::join_all;
@@ -14,36 +13,39 @@ use tokio::time::timeout;
 
 /// Interval between checks of how long the node's lease (its right to run containers) has left.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const EXPIRED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for querying another agent about its last leader contact.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Monitors the lease for the lifetime of the agent. When the lease is about to expire, queries the other
-/// nodes, and extends the lease if enough of them respond and none has recent leader contact.
+/// While no leader renews the lease, asks the other nodes whether the agent may do so itself.
 pub(crate) async fn extend_leases(SessionContext { machine, node, contact, .. }: SessionContext) {
     loop {
         tokio::time::sleep(LEASE_CHECK_INTERVAL).await;
-        let full = contact.lease_duration();
-        if !fence::is_expiring(full, contact.remaining()) {
+        // The extended lease starts before the other nodes were queried.
+        let asked_ms = boot_ms();
+        let lease = contact.current();
+        if !lease.needs_peers(asked_ms) {
             continue;
         }
-        // The extended lease starts before the other nodes were queried.
-        let now_ms = boot_ms();
-        if fence::is_outage(full, &query_peers(&machine, &node).await) {
+
+        let answers = query_peers(&machine, &node).await;
+        if lease.is_outage(&answers, boot_ms()) {
             tracing::debug!("extending lease: no node can reach a leader");
-            contact.extend(now_ms);
+            contact.extend(asked_ms);
             node.send(NodeMessage::LeaseRenewed).await;
+        } else if !contact.is_valid(0) {
+            tokio::time::sleep(EXPIRED_CHECK_INTERVAL).await;
         }
     }
 }
 
-/// Asks each peer node for the time since its last contact with a leader. `None` means that the node didn't
-/// respond, `Some(None)` that it has never reached a leader.
-async fn query_peers(machine: &Machine, node: &NodeHandle) -> Vec<Option<Option<Duration>>> {
+/// Asks each peer for how long it has heard from no leader. `None` means that it didn't respond.
+async fn query_peers(machine: &Machine, node: &NodeHandle) -> Vec<Option<u64>> {
     let assignment = node.assignment();
     let asked = assignment.peers.iter().map(|(name, peer)| async move {
         let mut peer = rpc::peer_client(machine, name, peer.peer_address).ok()?;
         let answer = timeout(CONTACT_TIMEOUT, peer.contact(ContactRequest {})).await.ok()?.ok()?;
-        Some(answer.into_inner().age_ms.map(Duration::from_millis))
+        Some(answer.into_inner().silence_ms)
     });
     join_all(asked).await
 }

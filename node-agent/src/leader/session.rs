@@ -153,8 +153,9 @@ impl Session {
         let position: LogPosition =
             welcome.position.context("scheduler's welcome message has no Raft log position")?.into();
         agent.node.assignment().position.map_or(Ok(()), |seen| position.check_follows(&seen))?;
-        let (place, lease_ms) = (parse_addressing(&welcome)?, welcome.lease_ms);
-        agent.node.send(NodeMessage::Joined { place, lease_ms }).await;
+        let place = parse_addressing(&welcome)?;
+        agent.contact.welcome(welcome.lease_ms);
+        agent.node.send(NodeMessage::Joined { place }).await;
         Ok(Session {
             heartbeat: Duration::from_millis(welcome.heartbeat_ms.clamp(10, 60_000)),
             lease: Duration::from_millis(welcome.lease_ms),
@@ -240,7 +241,7 @@ impl Session {
                 let later = self.pending_heartbeats.split_off(&(ack.sequence + 1));
                 let answered = std::mem::replace(&mut self.pending_heartbeats, later);
                 if let Some(sent_ms) = answered.get(&ack.sequence) {
-                    self.agent.contact.acknowledge(*sent_ms, self.lease);
+                    self.agent.contact.acknowledge(*sent_ms);
                     self.agent.node.send(NodeMessage::LeaseRenewed).await;
                 }
             }
@@ -290,10 +291,12 @@ impl Session {
         if Duration::from_millis(waits) > (self.lease / 3).max(self.heartbeat * 2) {
             bail!("scheduler has not acknowledged a heartbeat for {waits} ms");
         }
+        let is_unanswered = !self.pending_heartbeats.is_empty();
         self.sequence += 1;
         self.pending_heartbeats.insert(self.sequence, now_ms);
         let generation = self.agent.node.assignment().generation;
-        self.send(ToScheduler::Heartbeat(Heartbeat { sequence: self.sequence, generation })).await
+        self.send(ToScheduler::Heartbeat(Heartbeat { sequence: self.sequence, generation, is_unanswered }))
+            .await
     }
 
     async fn report_catalog(&self, wants_confirmation: bool) -> Result<()> {

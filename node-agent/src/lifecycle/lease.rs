@@ -14,18 +14,17 @@ pub(crate) async fn lease(lifecycle: &Lifecycle, task: &TaskAssignment) -> Resul
     if !task.on_node_loss.is_leased() {
         return Ok(None);
     }
-    let lease = lifecycle.contact.lease().await;
+    let lease = lifecycle.contact.lease(task.lease_ms).await;
     Ok(Some(lease.context("node lease expired: no recent contact with a scheduler")?))
 }
 
 /// Sends the node's current lease expiry to the shims of a task's containers. A shim freezes its container
 /// when the lease expires.
-pub(crate) async fn renew(lifecycle: Lifecycle, id: InstanceId) {
-    let contact = lifecycle.contact.clone();
+pub(crate) async fn renew(lifecycle: Lifecycle, id: InstanceId, expires_ms: u64) {
     let renewed = lifecycle.machine.blocking_for(&id, move |machine, id| {
         let renew = |member: &InstanceContainer| {
             if let Adopted::Live(container, _) = machine.adopt(member)? {
-                container.lease(Some(contact.expires_ms()))?;
+                container.lease(Some(expires_ms))?;
             }
             Ok(())
         };

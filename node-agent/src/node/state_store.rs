@@ -2,7 +2,7 @@
 //! it.
 //!
 //! A restarted agent uses the persisted assignment to identify its containers before any scheduler responds.
-//! It doesn't authorize starting anything; only an assignment from a live session does. It may also be stale,
+//! With a valid lease, it authorizes restarting a container, and nothing else. It may also be stale,
 //! because the agent continues if a write fails on a full disk. So irreversible actions wait for an
 //! assignment from a leader, which has a nonzero generation.
 //!
@@ -12,8 +12,7 @@
 //! rebooted node still knows its cluster and how far the log had advanced, and can tell a restored cluster its tasks.
 
 use crate::files::{read_json, write_json, write_json_durably};
-use crate::machine::Config;
-use crate::machine::{NodeAddressing, private_dir};
+use crate::machine::{Config, NodeAddressing, private_dir};
 use anyhow::Result;
 use dray_model::LogPosition;
 use dray_model::assignment::Assignment;
@@ -47,9 +46,6 @@ pub(crate) struct PersistedState {
 pub(crate) struct Membership {
     /// The node's addressing in the overlay network. `None` until the node has joined.
     pub(crate) place: Option<NodeAddressing>,
-    /// Duration of the node's lease (its right to run containers without leader contact), in milliseconds.
-    /// Zero until known.
-    pub(crate) lease_ms: u64,
 }
 
 /// The contents of `addressing.json`.
@@ -161,7 +157,7 @@ mod tests {
     fn sample_state() -> PersistedState {
         let place =
             NodeAddressing { cidr: "10.88.0.0/16".parse().unwrap(), overlay_ip: [10, 88, 0, 1].into() };
-        let membership = Membership { place: Some(place), lease_ms: 5 };
+        let membership = Membership { place: Some(place) };
         PersistedState {
             membership,
             assignment: Arc::new(Assignment { generation: 7, ..Assignment::default() }),

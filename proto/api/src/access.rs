@@ -61,7 +61,7 @@ const TABLE: &[(Right, &str)] = &[
     // its password is sent.
     (
         Right::Cluster(Admin),
-        "ImportCheckpoint ImportVolume LoginRegistry LogoutRegistry LabelNode DeleteNode PutIpPool DeleteIpPool \
+        "ImportCheckpoint ImportVolume LoginRegistry LogoutRegistry LabelNode DeleteNode MarkNodeOff PutIpPool DeleteIpPool \
          BootstrapCluster AddScheduler RemoveScheduler CreateBackup RestoreCluster RecoverCluster ResumeCluster \
          StartMaintenance ResumeMaintenance GetUser ListUsers WatchUsers PutUser DeleteUser CreateToken DeleteToken ExportAuditLog \
          CreateJoinToken GetJoinTokens DeleteJoinToken ApproveNode RevokeNode GetClusterKey RotateClusterKey",

@@ -75,6 +75,7 @@ structs! {
         template!,
         migration,
         on_node_loss,
+        lease,
         checkpoint,
         update,
         max_unavailable as disruption_budget,

@@ -71,6 +71,8 @@ pub struct TaskAssignment {
     /// What happens to the task if its node is lost. A task that may restart elsewhere runs under a lease: it
     /// is frozen if its node can't renew the lease, so that two copies never run at once.
     pub on_node_loss: NodeLossPolicy,
+    /// The task's lease, if that is longer than the node's.
+    pub lease_ms: u64,
     /// Restart count so far, so that the restart back-off survives a migration.
     pub restarts: u32,
     /// The checkpoint to restore the container from, instead of starting it from its container image. Cleared

@@ -37,6 +37,12 @@ pub struct Node {
     /// out.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deleting: bool,
+    /// Whether an operator has asserted that the machine runs nothing. Ends when its agent connects.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub off: bool,
+    /// The longest lease that has expired since the node was lost.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub expired_lease_ms: u64,
     /// When the node first joined, in Unix milliseconds.
     pub registered_ms: u64,
     /// Whether the node is missing heartbeats but has not been declared lost yet. A silent node gets no new
@@ -99,6 +105,8 @@ impl Node {
             draining_since_ms: 0,
             drain_deadline: None,
             deleting: false,
+            off: false,
+            expired_lease_ms: 0,
             registered_ms: now_ms,
             silent: false,
             disk_pressure: false,
@@ -132,6 +140,16 @@ impl Node {
     /// Whether the node's agent sends heartbeats, so that the node has not been declared lost.
     pub fn is_ready(&self) -> bool {
         self.liveness == Liveness::Ready
+    }
+
+    /// Whether the node is neither lost nor missing heartbeats.
+    pub fn is_responsive(&self) -> bool {
+        self.is_ready() && !self.silent
+    }
+
+    /// Whether the node no longer runs any task with this lease.
+    pub fn has_expired(&self, lease_ms: u64) -> bool {
+        !self.is_ready() && (self.off || self.deleting || lease_ms <= self.expired_lease_ms)
     }
 
     /// Whether new tasks may be placed on the node.

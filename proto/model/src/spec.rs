@@ -4,24 +4,26 @@
 //! `proto/dray/v1/manifest.proto`.
 
 use crate::cpu::CpuBaseline;
-use crate::duration;
 use crate::floating_ip::FloatingIpRequest;
 use crate::health::{Health, Lifecycle, Probe};
 use crate::image::PullPolicy;
 use crate::ingress::{self, IngressRoute};
 use crate::job::{CronPolicy, JobPolicy};
-use crate::namespace;
 use crate::peer::Peer;
 use crate::placement::{Affinity, Autoscaling, CountedResources, TopologySpread};
 use crate::resources::{MemoryBytes, Quantities};
 use crate::sandbox::{IoLimits, SecurityContext, Tmpfs, Ulimits};
 use crate::secret::{OnChange, SecretFile, SecretRef};
 use crate::update::UpdatePolicy;
+use crate::{duration, namespace};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub use crate::selector::Labels;
+
+/// Long enough to correct an agent's configuration, or to restart a switch.
+const DEFAULT_LEASE: Duration = Duration::from_secs(120);
 
 /// The desired state of a workload. `WorkloadSpec<()>` omits the template.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +41,9 @@ pub struct WorkloadSpec<T = Template> {
     /// What happens to a task whose node is lost. See [`WorkloadSpec::node_loss`] for the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_node_loss: Option<NodeLossPolicy>,
+    /// How long a task outlasts its node's agent or link. See [`WorkloadSpec::lease_ms`] for the default.
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "crate::job::optional")]
+    pub lease: Option<Duration>,
     /// Settings for automatic periodic checkpoints.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<CheckpointPolicy>,
@@ -136,6 +141,7 @@ impl<T> WorkloadSpec<T> {
             template,
             migration: self.migration.clone(),
             on_node_loss: self.on_node_loss,
+            lease: self.lease,
             checkpoint: self.checkpoint,
             update: self.update,
             max_unavailable: self.max_unavailable,
@@ -209,6 +215,28 @@ impl WorkloadSpec {
         let waits = self.template.has_volumes() && self.template.replication().is_none();
         let unless_chosen = if waits { NodeLossPolicy::Wait } else { NodeLossPolicy::Restart };
         self.on_node_loss.unwrap_or(unless_chosen)
+    }
+
+    /// The effective lease. Zero stands for the node's own, which is also the minimum.
+    ///
+    /// By default, only replicas of a stateless service have that, and tasks with a `maxLag`, which
+    /// the writes during a longer lease would exceed.
+    pub fn lease_ms(&self) -> u64 {
+        let is_scaled = self.kind == WorkloadKind::Service && self.replicas > 1;
+        let is_urgent = (is_scaled && !self.template.has_volumes()) || self.has_max_lag();
+        let lease = self.lease.unwrap_or(if is_urgent { Duration::ZERO } else { DEFAULT_LEASE });
+
+        u64::try_from(lease.as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Whether the user has agreed to automatic failovers that lose the latest writes.
+    pub fn accepts_lost_writes(&self) -> bool {
+        self.on_node_loss.is_some_and(NodeLossPolicy::is_leased) || self.has_max_lag()
+    }
+
+    /// Whether the user has limited the writes that a failover may lose.
+    pub fn has_max_lag(&self) -> bool {
+        self.template.volumes().any(|volume| volume.max_lag.is_some())
     }
 }
 

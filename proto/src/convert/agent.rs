@@ -12,8 +12,7 @@ use dray_model::ids::{Epoch, NodeName};
 use dray_model::multi_container::CONTAINERS_MAX;
 use dray_model::secret::SecretRef;
 use dray_model::spec::{Egress, NetworkPolicy};
-use dray_model::task::ContainerStatus;
-use dray_model::task::Migratability;
+use dray_model::task::{ContainerStatus, Migratability};
 use dray_model::{ClusterId, LogPosition, Template, VolumeDir};
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -50,6 +49,7 @@ impl From<TaskAssignment> for internal::TaskAssignment {
             image: t.image.map(Into::into),
             secondary_images: images.collect(),
             on_node_loss: wire::NodeLossPolicy::from(t.on_node_loss).into(),
+            lease_ms: t.lease_ms,
             restarts: t.restarts,
             restore: t.restore.map(String::from).unwrap_or_default(),
             volumes: t.volumes.into_iter().map(Into::into).collect(),
@@ -80,6 +80,7 @@ impl TryFrom<internal::TaskAssignment> for TaskAssignment {
             image: t.image.map(TryInto::try_into).transpose()?,
             secondary_images: images.collect::<Result<_, ValidationError>>()?,
             on_node_loss: enumerated::<wire::NodeLossPolicy, _>(t.on_node_loss, "on_node_loss")?,
+            lease_ms: t.lease_ms,
             restarts: t.restarts,
             restore: optional(&t.restore, "restore")?,
             volumes: each(t.volumes)?,

@@ -47,8 +47,7 @@ pub use unknown_volumes::plan_record_volumes;
 
 use crate::command::{Command, NodeReport, Op};
 use crate::hash::digest_of;
-use crate::outcome::OpResult;
-use crate::outcome::{Change, Outcome, Reply};
+use crate::outcome::{Change, OpResult, Outcome, Reply};
 use crate::place::TargetSelection;
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -177,6 +176,10 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::ChooseWitnesses { members } => cluster_version::choose_witnesses(state, members),
         Op::PruneWitnessSets { since } => cluster_version::prune_witness_sets(state, *since),
         Op::Batch { steps } => Ok(apply_batch(state, steps)),
+        Op::ExpireLeases { node, session, lease_ms } => {
+            nodes::expire_leases(state, node, *session, *lease_ms)
+        }
+        Op::MarkNodeOff { node } => nodes::mark_off(state, node),
         Op::MarkNodeLost { node, session } => nodes::mark_lost(state, node, *session),
         Op::ImportImage { node, reference, digest, size_bytes } => {
             images::import(state, node, reference, digest, *size_bytes)

@@ -113,6 +113,7 @@ fn task_assignment(
         image: image.map(|image| image_assignment(state, node, image)),
         secondary_images: template.secondary_containers().filter_map(image_of).collect(),
         on_node_loss,
+        lease_ms: state.epoch_grants().lease_ms(&task.id),
         restarts: task.observed.restarts,
         restore: task.restore.clone(),
         volumes: state.carried_volumes(&task.id).map(volume_assignment).collect(),
@@ -205,9 +206,9 @@ fn migration_assignment(
         Side::Target => &migration.source,
     };
     let (task, peer) = (state.task(&migration.task)?, state.node(peer)?);
-    let on_node_loss = state.workload(&task.id.workload)?.spec.node_loss();
+    let spec = &state.workload(&task.id.workload)?.spec;
     let incoming = Task { desired: DesiredState::Run, restore: None, ..task.clone() };
-    let incoming = task_assignment(state, node, &incoming, migration.epoch.next(), on_node_loss)?;
+    let incoming = task_assignment(state, node, &incoming, migration.epoch.next(), spec.node_loss())?;
     // Until the commit, the volumes belong to the source, and the target writes to separate directories.
     let copy =
         |volume: VolumeAssignment| VolumeAssignment { dir: volume.dir.for_migration(migration.id), ..volume };
@@ -219,7 +220,7 @@ fn migration_assignment(
         migration: migration.id,
         side,
         phase: migration.phase,
-        task: TaskAssignment { volumes, ..incoming },
+        task: TaskAssignment { volumes, lease_ms: spec.lease_ms(), ..incoming },
         peer: peer.name.clone(),
         peer_address: peer.info.peer_address,
         params: migration.params,

@@ -293,6 +293,10 @@ pub enum Op {
         /// The number of the agent's session whose heartbeats stopped.
         session: u64,
     },
+    /// Records that a node has been lost for longer than a lease, since this session ended.
+    ExpireLeases { node: NodeName, session: u64, lease_ms: u64 },
+    /// Records an operator's assertion that a node's machine is off.
+    MarkNodeOff { node: NodeName },
     /// Records an agent's warnings as events of its node.
     RecordWarnings {
         node: NodeName,

@@ -75,7 +75,7 @@ fn available_count(state: &State, workload: &Workload) -> u32 {
 
 /// Whether a task is ready and isn't stopping or migrating.
 fn is_available(state: &State, task: &Task) -> bool {
-    task.observed.is_ready()
+    state.is_task_ready(task)
         && task.desired == DesiredState::Run
         && task.migration.is_none()
         && !state.is_vacant(task)

@@ -79,8 +79,9 @@ impl<'a> Site<'a> {
     /// Whether clients are served the host's current routes, with a valid certificate.
     pub fn condition(&self, now_ms: u64) -> Condition {
         let status = self.status().filter(|status| status.inputs == self.inputs());
-        let is_ready =
-            |workload: &Workload| self.state.tasks_of(&workload.name).any(|task| task.observed.is_ready());
+        let is_ready = |workload: &Workload| {
+            self.state.tasks_of(&workload.name).any(|task| self.state.is_task_ready(task))
+        };
         let idle = self.routes.iter().find(|(workload, route)| route.port.is_some() && !is_ready(workload));
         match (task(self.state), status) {
             _ if workload(self.state).is_none() => Condition::unmet(READY, "NotEnabled", NOT_ENABLED),
@@ -126,7 +127,7 @@ pub fn workload(state: &State) -> Option<&Workload> {
 
 /// The task that runs Caddy, if it is ready.
 pub fn task(state: &State) -> Option<&Task> {
-    state.tasks_of(&workload(state)?.name).find(|task| task.observed.is_ready())
+    state.tasks_of(&workload(state)?.name).find(|task| state.is_task_ready(task))
 }
 
 /// Returns a warning if a workload has routes that nothing serves, or that probably lead to a closed port.

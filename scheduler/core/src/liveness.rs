@@ -15,11 +15,12 @@
 //! - An agent thaws containers frozen by an expired lease only after it has received the full assignment of
 //!   its new session.
 //!
-//! **When all schedulers are down**, containers must keep running. An agent may extend an unexpired lease if
-//! it reaches more than half of all nodes and none of them has had contact with a leader for a whole lease.
-//! So a leader declares a node lost only while it has been in contact, for longer than a lease, with at least
-//! half of the nodes that this node knows. Any majority that the node reaches then includes one of them,
-//! which reports the leader.
+//! A task with a longer lease restarts elsewhere only when the leader has seen its node lost for that long.
+//!
+//! **When all schedulers are down**, containers must keep running. An agent renews its own lease if more than
+//! half of all nodes have long heard from no leader (`agent_core::fence`). So a leader declares a node lost
+//! only while it has been in contact, for longer than a lease, with at least half of the nodes that this node
+//! knows, and has proof that they have heard it lately. Any majority includes one of them.
 //!
 //! In a large cluster a small witness set (see [`crate::witness`]) stands in for "all nodes" above. A silent node
 //! may use the last witness set it acknowledged or any later one, so the leader must be in contact with half
@@ -27,6 +28,7 @@
 //! in contact with *more* than half of a set that doesn't include the silent node.
 //!
 //! A deleted node never counts, because the user has declared its machine permanently shut down.
+//! A node that is deleted or declared off is lost without any witnesses.
 
 pub(crate) mod witnesses;
 
@@ -78,6 +80,10 @@ struct Session {
     /// this agent session.
     since_ms: Option<u64>,
     last_heartbeat_ms: u64,
+    /// The node is known to have heard from this leader after this time.
+    answered_ms: u64,
+    /// When this leader first saw the node's loss in the log.
+    lost_ms: Option<u64>,
     /// Generation (Raft log index) of the latest assignment that the node has acknowledged.
     acked_generation: u64,
     /// Whether the node was declared lost in this agent session. The session's heartbeats are then rejected.
@@ -87,7 +93,15 @@ struct Session {
 impl Session {
     /// Creates a session without heartbeats, whose silence counts from `last_heartbeat_ms`.
     fn unseen(number: u64, last_heartbeat_ms: u64) -> Session {
-        Session { number, since_ms: None, last_heartbeat_ms, acked_generation: 0, lost: false }
+        Session {
+            number,
+            since_ms: None,
+            last_heartbeat_ms,
+            answered_ms: 0,
+            lost_ms: None,
+            acked_generation: 0,
+            lost: false,
+        }
     }
 }
 
@@ -97,6 +111,15 @@ impl Session {
 struct WitnessCounts {
     total: usize,
     in_contact: usize,
+}
+
+/// What a heartbeat says about its node.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Heartbeat {
+    /// The generation (Raft log index) of the node's current assignment.
+    pub generation: u64,
+    /// Whether the node still waits for the acknowledgment of an earlier heartbeat.
+    pub is_unanswered: bool,
 }
 
 /// How the leader should respond to a heartbeat.
@@ -125,13 +148,12 @@ impl LivenessTracker {
         }
     }
 
-    /// Records a node's heartbeat in an agent session that started under this leader. `acked_generation` is
-    /// the generation (Raft log index) of the node's current assignment.
+    /// Records a node's heartbeat in an agent session that started under this leader.
     pub fn heartbeat(
         &mut self,
         node: &NodeName,
         session: u64,
-        acked_generation: u64,
+        heartbeat: Heartbeat,
         now_ms: u64,
     ) -> HeartbeatAction {
         let gap_ms = self.timing.lease_ms / 2;
@@ -139,8 +161,11 @@ impl LivenessTracker {
             Some(known) if known.number == session && !known.lost => {
                 let gap = now_ms.saturating_sub(known.last_heartbeat_ms) >= gap_ms;
                 known.since_ms = known.since_ms.filter(|_| !gap).or(Some(now_ms));
+                if !heartbeat.is_unanswered {
+                    known.answered_ms = known.last_heartbeat_ms;
+                }
                 known.last_heartbeat_ms = now_ms;
-                known.acked_generation = acked_generation;
+                known.acked_generation = heartbeat.generation;
                 HeartbeatAction::Acknowledge
             }
             Some(_) | None => HeartbeatAction::Close,
@@ -159,10 +184,25 @@ impl LivenessTracker {
             if node.is_ready() && self.check_lost(state, node, session, &counts, now_ms) {
                 verdicts.push(Op::MarkNodeLost { node: node.name.clone(), session: session.number });
             }
+            verdicts.extend(self.expired_lease(state, node, now_ms));
         }
         let choose = || witnesses::propose(state).map(|members| Op::ChooseWitnesses { members });
         verdicts.extend(self.prune_witness_sets(state).or_else(choose));
         verdicts
+    }
+
+    /// Returns the command that frees those tasks of a lost node whose own leases have expired.
+    fn expired_lease(&mut self, state: &State, node: &Node, now_ms: u64) -> Option<Op> {
+        let session = self.sessions.get_mut(&node.name).filter(|_| !node.is_ready())?;
+        let lost_for_ms = now_ms.saturating_sub(*session.lost_ms.get_or_insert(now_ms));
+
+        // The extra tenth allows for clocks that run at different speeds.
+        let has_passed = |lease_ms: u64| lease_ms.saturating_add(lease_ms / 10) <= lost_for_ms;
+        let leases = state.tasks_on(&node.name).map(|task| state.epoch_grants().lease_ms(&task.id));
+        let lease_ms =
+            leases.filter(|lease_ms| has_passed(*lease_ms) && !node.has_expired(*lease_ms)).max()?;
+
+        Some(Op::ExpireLeases { node: node.name.clone(), session: session.number, lease_ms })
     }
 
     /// Returns the heartbeat record of a node's session, creating it if necessary. For a session that started
@@ -187,8 +227,8 @@ impl LivenessTracker {
         now_ms: u64,
     ) -> bool {
         let silent = now_ms.saturating_sub(session.last_heartbeat_ms) >= self.timing.loss_ms;
-        let lost =
-            session.lost || (silent && (node.deleting || self.reaches_enough_witnesses(state, node, counts)));
+        let lost = session.lost
+            || (silent && (node.deleting || node.off || self.reaches_enough_witnesses(state, node, counts)));
         // A session that has just started may not be in the state yet.
         let lost = lost && state.session(&node.name) == Some(session.number);
         if lost && let Some(session) = self.sessions.get_mut(&node.name) {
@@ -226,7 +266,8 @@ impl LivenessTracker {
         self.sessions.get(node).is_some_and(|session| {
             let long = session.since_ms.is_some_and(|since| now_ms.saturating_sub(since) >= lease_ms);
             let lately = now_ms.saturating_sub(session.last_heartbeat_ms) < self.timing.lease_ms / 2;
-            long && lately && !session.lost
+            let has_heard = now_ms.saturating_sub(session.answered_ms) < self.timing.lease_ms / 4 * 3;
+            long && lately && has_heard && !session.lost
         })
     }
 
@@ -309,7 +350,12 @@ mod tests {
         fn heartbeat(&mut self, node: &str, now_ms: u64) -> HeartbeatAction {
             let node = node.parse().unwrap();
             let session = self.state.session(&node).unwrap();
-            self.tracker.heartbeat(&node, session, self.state.applied(), now_ms)
+            self.tracker.heartbeat(
+                &node,
+                session,
+                Heartbeat { generation: self.state.applied(), is_unanswered: false },
+                now_ms,
+            )
         }
 
         /// Sends a heartbeat every second from `from_ms` to `to_ms`.
@@ -395,8 +441,14 @@ mod tests {
         assert_eq!(bench.heartbeat("node-1", 20_001), HeartbeatAction::Close);
         assert_eq!(bench.lost(20_002), ["node-1"], "the command is repeated until it is applied");
         bench.tracker.registered(&node, session + 9, 20_003);
-        assert_eq!(bench.tracker.heartbeat(&node, session, 0, 20_004), HeartbeatAction::Close);
-        assert_eq!(bench.tracker.heartbeat(&node, session + 9, 0, 20_004), HeartbeatAction::Acknowledge);
+        assert_eq!(
+            bench.tracker.heartbeat(&node, session, Heartbeat::default(), 20_004),
+            HeartbeatAction::Close
+        );
+        assert_eq!(
+            bench.tracker.heartbeat(&node, session + 9, Heartbeat::default(), 20_004),
+            HeartbeatAction::Acknowledge
+        );
         assert!(bench.lost(20_005).is_empty(), "only the previous session was lost");
     }
 

@@ -6,6 +6,7 @@
 
 use crate::command::{Command, MaintenanceChange, Op};
 use crate::conditions::{DRAINED, of_node};
+use crate::liveness::witnesses;
 use crate::load::ClusterLoad;
 use crate::outcome::BlockedTask;
 use crate::place::{ClusterSnapshot, plan_drain, to_drain, waits_for_budget};
@@ -82,7 +83,7 @@ pub fn scheduler_on(state: &State, node: &Node) -> Option<u64> {
 /// Returns why a node's turn can't begin now, if it can't.
 pub fn blocker(state: &State, spec: &MaintenanceSpec, node: &Node, seen: &Observation) -> Option<String> {
     let name = &node.name;
-    if !node.is_ready() || node.silent {
+    if !node.is_responsive() {
         return Some(format!("{name} doesn't respond"));
     }
     if matches!(spec.command, Some(MachineCommand::Shell(_))) && !node.info.capabilities.allows_commands {
@@ -260,8 +261,17 @@ fn drained(state: &State, node: &Node) -> StepStatus {
     match of_node(state, node).into_iter().find(|condition| condition.kind == DRAINED) {
         Some(condition) if condition.failed => blocked(state, node, condition.message),
         Some(condition) if !condition.status => StepStatus::Waiting(condition.message),
+        Some(_) | None if is_needed_as_witness(state, node) => {
+            StepStatus::Waiting(format!("waiting for the other node to stop relying on {}", node.name))
+        }
         Some(_) | None => StepStatus::Done,
     }
+}
+
+fn is_needed_as_witness(state: &State, node: &Node) -> bool {
+    let mut in_use = state.witnesses().known_at(0);
+    witnesses::excused(state) == Some(&node.name)
+        && in_use.any(|members| members.len() > 1 && members.contains(&node.name))
 }
 
 /// Returns what hasn't come back yet, on a machine or among the tasks that have left it.
@@ -270,7 +280,7 @@ fn unhealthy(state: &State, running: &Maintenance, node: &Node, seen: &Observati
     let daemons = state.tasks_on(name).filter(|task| state.is_daemon_task(task));
     let tasks = daemons.chain(running.drained.iter().filter_map(|id| state.task(id)));
     let mut tasks = tasks.filter(|task| task.desired == DesiredState::Run && !task.paused);
-    if !node.is_ready() || node.silent {
+    if !node.is_responsive() {
         Some(format!("waiting for the agent of {name}"))
     } else if node.info.capabilities.criu.is_empty()
         && state.ready_nodes().any(|other| !other.info.capabilities.criu.is_empty())

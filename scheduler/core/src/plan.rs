@@ -48,9 +48,8 @@ pub struct PlannerConfig {
     pub silent: BTreeSet<NodeName>,
     /// Measured node and task load, as of the load balancer's last run.
     pub loads: Arc<ClusterLoad>,
-    /// How long a node may be lost before its volumes fail over to their replicas and the replicas it holds
-    /// are recreated elsewhere.
-    pub failover_delay_ms: u64,
+    /// How long a node may be lost before the volume replicas that it holds are recreated elsewhere.
+    pub rebuild_delay_ms: u64,
 }
 
 impl Default for PlannerConfig {
@@ -64,7 +63,7 @@ impl Default for PlannerConfig {
             retry_ms: 10_000,
             silent: BTreeSet::new(),
             loads: Arc::default(),
-            failover_delay_ms: 300_000,
+            rebuild_delay_ms: 300_000,
         }
     }
 }
@@ -144,7 +143,7 @@ pub fn plan(state: &State, now_ms: u64, config: &PlannerConfig) -> Plan {
     drain::plan_removals(state, &mut plan);
     queue::plan_admissions(state, config, &mut plan);
     // Runs before placement, because a task is placed where its volumes are.
-    replication::plan_failovers(state, now_ms, config, &mut plan);
+    replication::plan_failovers(state, &mut plan);
     jobs::plan_runs(state, now_ms, &mut plan);
     replicas::plan_slots(state, &mut plan);
     let mut budgets = DisruptionBudgets::new(state);

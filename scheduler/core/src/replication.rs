@@ -38,6 +38,9 @@ pub enum FailoverBlocker {
     /// The node that holds the volume replica is lost, like the primary's node.
     #[error("the replica is on {0}, which is lost too")]
     ReplicaLost(NodeName),
+    /// The manifest doesn't allow a failover that loses writes.
+    #[error("the replica on {node} may lack the last {} of writes", format_duration(*lag))]
+    NeedsConsent { node: NodeName, lag: Duration },
     /// The replication lag exceeds the workload's `maxLag`.
     #[error("the replica on {node} is {} behind, which exceeds maxLag ({})", format_duration(*lag), format_duration(*max_lag))]
     TooFarBehind {
@@ -194,29 +197,45 @@ impl<'a> VolumeGroup<'a> {
         Duration::from_secs(lag_ms.div_ceil(1000))
     }
 
-    /// The lag that decides about a failover. It stops growing when the primary's node is lost, because by then the node
-    /// has stopped the task on its own.
+    /// The lag that decides about a failover. It stops growing when the task's lease on a lost node ends.
     pub fn current_lag(&self, replica: &VolumeReplica, now_ms: u64) -> Duration {
-        Self::lag(replica, self.lost_since_ms().unwrap_or(now_ms))
+        Self::lag(replica, self.last_write_ms().unwrap_or(now_ms).min(now_ms))
     }
 
-    fn lost_since_ms(&self) -> Option<u64> {
+    /// The latest time at which the task can write to its volumes, if their node is lost.
+    pub(crate) fn last_write_ms(&self) -> Option<u64> {
         let primary = self.state.node(&self.first().node)?;
-        (primary.liveness == Liveness::Lost).then_some(primary.since_ms)
+        (primary.liveness == Liveness::Lost).then(|| primary.since_ms.saturating_add(self.lease_ms()))
+    }
+
+    fn lease_ms(&self) -> u64 {
+        self.state.epoch_grants().lease_ms(&self.first().id.task)
     }
 
     /// Returns the volume replica that this volume group's task can fail over to automatically, or the reason
     /// why there is none.
     pub fn failover(&self) -> Result<&'a VolumeReplica, FailoverBlocker> {
-        let lost_ms =
-            self.lost_since_ms().ok_or_else(|| FailoverBlocker::PrimaryReady(self.first().node.clone()))?;
+        let ended_ms =
+            self.last_write_ms().ok_or_else(|| FailoverBlocker::PrimaryReady(self.first().node.clone()))?;
         let replica = self.complete_replica().ok_or(FailoverBlocker::NoCompleteReplica)?;
         let node = replica.node.clone();
         if !self.state.is_ready(&node) {
             return Err(FailoverBlocker::ReplicaLost(node));
         }
-        let (lag, max_lag) = (Self::lag(replica, lost_ms), self.policy().unwrap_or_default().max_lag);
-        if lag > max_lag { Err(FailoverBlocker::TooFarBehind { node, lag, max_lag }) } else { Ok(replica) }
+
+        let lag = Self::lag(replica, ended_ms.min(self.state.clock_ms()));
+        let mut max_lag = self.policy().unwrap_or_default().max_lag;
+        if !self.spec().is_some_and(WorkloadSpec::has_max_lag) {
+            max_lag = max_lag.saturating_add(Duration::from_millis(self.lease_ms()));
+        }
+
+        if lag > max_lag {
+            Err(FailoverBlocker::TooFarBehind { node, lag, max_lag })
+        } else if replica.in_sync || self.spec().is_none_or(WorkloadSpec::accepts_lost_writes) {
+            Ok(replica)
+        } else {
+            Err(FailoverBlocker::NeedsConsent { node, lag })
+        }
     }
 }
 

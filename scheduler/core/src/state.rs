@@ -329,7 +329,14 @@ impl State {
         let Some(owner) = &task.node else { return true };
         let ended = task.observed.phase == TaskPhase::Stopped;
         let leased = self.epoch_grants().on_node_loss(&task.id).is_leased();
-        (ended || (!self.is_ready(owner) && leased)) && !self.is_fenced(task)
+        let expired =
+            self.node(owner).is_none_or(|node| node.has_expired(self.epoch_grants().lease_ms(&task.id)));
+        (ended || (leased && expired)) && !self.is_fenced(task)
+    }
+
+    /// Whether a task has reported that it is ready, and its node still responds.
+    pub fn is_task_ready(&self, task: &Task) -> bool {
+        task.observed.is_ready() && self.node_of(task).is_some_and(Node::is_responsive)
     }
 
     /// Whether a task has exited permanently. Its container won't be restarted, even if its node is lost.

@@ -155,6 +155,7 @@ pub(super) fn objects_of(op: &Op) -> Vec<String> {
         | Op::TaintNode { node, .. }
         | Op::Cordon { node }
         | Op::Uncordon { node }
+        | Op::MarkNodeOff { node }
         | Op::Drain { node }
         | Op::DrainWithin { node, .. }
         | Op::DeleteNode { node, .. } => vec![format!("node/{node}")],

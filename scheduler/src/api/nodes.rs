@@ -44,6 +44,12 @@ impl NodeService for Api {
             .await
     }
 
+    async fn mark_node_off(&self, request: Request<wire::MarkNodeOffRequest>) -> RpcResult<wire::Node> {
+        let wire::MarkNodeOffRequest { name, etag, request_id, validate_only } = request.into_inner();
+        self.update(&name, &etag, WriteOptions { request_id, validate_only }, |node| Op::MarkNodeOff { node })
+            .await
+    }
+
     async fn label_node(&self, request: Request<wire::LabelNodeRequest>) -> RpcResult<wire::Node> {
         let wire::LabelNodeRequest { name, set, remove, etag, request_id, validate_only } =
             request.into_inner();
@@ -195,6 +201,7 @@ impl Kind for wire::Node {
             cordoned: node.cordoned,
             draining: node.draining,
             deleting: node.deleting,
+            off: node.off,
             disk_pressure: node.disk_pressure,
             taints: node.taints.iter().cloned().collect(),
             tasks: u32::try_from(usage.tasks.len()).unwrap_or(u32::MAX),

@@ -95,7 +95,7 @@ impl Kind for wire::Task {
             node: text(task.node.as_ref()),
             desired: wire::DesiredState::from(task.desired).into(),
             phase: wire::TaskPhase::from(observed.phase).into(),
-            ready: observed.is_ready(),
+            ready: state.is_task_ready(task),
             conditions: render_conditions(conditions),
             message,
             since: from_ms(observed.since_ms),

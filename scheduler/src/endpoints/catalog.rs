@@ -90,7 +90,7 @@ impl Catalog {
         let Some((_, Some(service))) = self.services.get_mut(&id.workload).filter(|_| is_independent) else {
             return false;
         };
-        let new = state.task(id).map(|task| member(task, is_ready(task)));
+        let new = state.task(id).map(|task| member(task, is_ready(state, task)));
         if service.tasks.get(&id.slot) != new.as_ref() {
             match new {
                 Some(member) => service.tasks.insert(id.slot, member),
@@ -150,11 +150,12 @@ impl Catalog {
 /// Builds a workload's entry in the service catalog: its service IP, tasks and ports.
 fn service(state: &State, name: &WorkloadName) -> Option<Service> {
     let workload = state.workload(name)?;
-    let falls_back = workload.spec.unready_fallback && !state.tasks_of(name).any(is_ready);
+    let falls_back =
+        workload.spec.unready_fallback && !state.tasks_of(name).any(|task| is_ready(state, task));
     let slot = |task: &Task| {
         let runs =
             task.observed.phase == TaskPhase::Running && task.desired == DesiredState::Run && !task.paused;
-        (task.id.slot, member(task, if falls_back { runs } else { is_ready(task) }))
+        (task.id.slot, member(task, if falls_back { runs } else { is_ready(state, task) }))
     };
     Some(Service {
         address: workload.service_ip,
@@ -174,8 +175,12 @@ fn member(task: &Task, ready: bool) -> ServiceTask {
     }
 }
 
-fn is_ready(task: &Task) -> bool {
-    task.observed.is_ready() && task.desired == DesiredState::Run
+/// A workload's only task keeps its clients while its node is lost, because it may still be running.
+fn is_ready(state: &State, task: &Task) -> bool {
+    let is_alone = || state.workload(&task.id.workload).is_some_and(|workload| workload.wanted() == 1);
+    let may_serve = task.observed.phase == TaskPhase::Unknown && !task.observed.unready && is_alone();
+
+    (task.observed.is_ready() || may_serve) && task.desired == DesiredState::Run
 }
 
 /// Returns whether a task has no container that could still hold connections. A task on a lost node may still

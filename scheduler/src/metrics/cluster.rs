@@ -29,7 +29,9 @@ fn add_nodes(scrape: &mut Scrape, state: &State, usage: Vec<Option<TaskUsage>>) 
     let nodes = state.nodes().values().zip(usage).map(|(node, used)| (node, state.used(&node.name), used));
     scrape
         .rows(nodes, |(node, ..)| vec![("node", node.name.to_string())])
-        .add("dray_node_ready", "Whether the node isn't lost", |(node, ..)| node.is_ready())
+        .add("dray_node_ready", "Whether the node is neither lost nor silent", |(node, ..)| {
+            node.is_responsive()
+        })
         .add("dray_node_cordoned", "Whether the node gets no new tasks", |(node, ..)| node.cordoned)
         .add("dray_node_drained", "Whether a drain has emptied the node", |(node, ..)| {
             node.draining
@@ -79,7 +81,7 @@ fn add_workloads(scrape: &mut Scrape, state: &State, now_ms: u64) {
             },
         )
         .add("dray_workload_replicas_ready", "Ready tasks of a service or daemon", |one| {
-            state.tasks_of(&one.name).filter(|task| task.observed.is_ready()).count()
+            state.tasks_of(&one.name).filter(|task| state.is_task_ready(task)).count()
         });
     let phases: Vec<_> = state.tasks().values().map(|task| task.observed.phase).collect();
     scrape.rows(PHASES, |phase| vec![("phase", spelled(phase))]).add(

@@ -141,8 +141,9 @@ impl ActiveSession {
             {
                 return Err(self.superseded());
             }
-            Some(Heartbeat(wire::Heartbeat { sequence, generation })) => {
-                match self.sessions.heartbeat(&self.name, self.session, generation) {
+            Some(Heartbeat(wire::Heartbeat { sequence, generation, is_unanswered })) => {
+                let heartbeat = scheduler_core::liveness::Heartbeat { generation, is_unanswered };
+                match self.sessions.heartbeat(&self.name, self.session, heartbeat) {
                     HeartbeatAction::Acknowledge => self.unconfirmed = Some(sequence),
                     HeartbeatAction::Close => return Err(self.superseded()),
                 }

@@ -118,7 +118,8 @@ impl FakeAgent {
     /// Sends a heartbeat and waits for its acknowledgement.
     pub(crate) async fn heartbeat(&mut self, sequence: u64) -> Result<(), Status> {
         let generation = self.assignment.generation;
-        self.send(ToScheduler::Heartbeat(internal::Heartbeat { sequence, generation })).await;
+        self.send(ToScheduler::Heartbeat(internal::Heartbeat { sequence, generation, is_unanswered: false }))
+            .await;
         loop {
             match self.next().await? {
                 FromScheduler::HeartbeatAck(ack) if ack.sequence >= sequence => return Ok(()),

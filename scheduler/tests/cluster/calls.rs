@@ -7,8 +7,7 @@ use crate::migrations::{self, with_two_nodes};
 use crate::relays::FakePeer;
 use crate::secrets::password;
 use dray_api::Object;
-use dray_client::Channel;
-use dray_client::{Kind, Selection};
+use dray_client::{Channel, Kind, Selection};
 use dray_proto::status::Reason;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
@@ -139,6 +138,8 @@ async fn node_is_cordoned_tainted_drained_and_deleted() {
 
     let (mut client, name) = (NodeServiceClient::new(admin.clone()), "node-1");
     assert!(client.cordon_node(message!(CordonNodeRequest { name: name })).await.unwrap().get_ref().cordoned);
+    let refused = client.mark_node_off(message!(MarkNodeOffRequest { name: "absent" })).await.unwrap_err();
+    assert_eq!(refused.code(), Code::NotFound);
     let uncordoned = client.uncordon_node(message!(UncordonNodeRequest { name: name })).await.unwrap();
     assert!(!uncordoned.get_ref().cordoned);
     let tainted = client.taint_node(message!(TaintNodeRequest { name: name, add: ["gpu".to_owned()] })).await;

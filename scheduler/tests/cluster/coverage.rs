@@ -45,7 +45,7 @@ const CLUSTER: Tests = &[
     ),
     (
         "calls::node_is_cordoned_tainted_drained_and_deleted",
-        "GetNode ListNodes WatchNodes WaitNode CordonNode UncordonNode TaintNode DrainNode DeleteNode \
+        "GetNode ListNodes WatchNodes WaitNode CordonNode UncordonNode TaintNode DrainNode DeleteNode MarkNodeOff \
          GetImage ListImages WatchImages",
     ),
     (

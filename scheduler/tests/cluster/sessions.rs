@@ -124,7 +124,9 @@ async fn paused_leader_does_not_extend_leases() {
     })
     .await;
     // The old leader receives this heartbeat when it resumes, while it still believes that it is the leader.
-    agent.send(Message::Heartbeat(internal::Heartbeat { sequence: 2, generation: 0 })).await;
+    agent
+        .send(Message::Heartbeat(internal::Heartbeat { sequence: 2, generation: 0, is_unanswered: false }))
+        .await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     lab.signal(sleeper, "CONT");
     let refused = agent.heartbeat(2).await.unwrap_err();

@@ -57,7 +57,11 @@ async fn attach(
 async fn next_renewal(agent: &mut FakeAgent) -> internal::Renewal {
     for sequence in 1..1000 {
         agent
-            .send(Heartbeat(internal::Heartbeat { sequence, generation: agent.assignment.generation }))
+            .send(Heartbeat(internal::Heartbeat {
+                sequence,
+                generation: agent.assignment.generation,
+                is_unanswered: false,
+            }))
             .await;
         if let Renewal(renewal) = agent.next().await.unwrap() {
             return renewal;

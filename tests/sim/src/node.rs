@@ -1,9 +1,9 @@
 //! A simulated node: a kernel, a persisted assignment that survives crashes, and an agent whose memory
 //! doesn't.
 //!
-//! This module hosts `agent-core` and follows its contract. An accepted assignment is persisted first. No
-//! action starts before a session has delivered a full assignment. A lease is renewed by an acknowledged
-//! heartbeat, or extended before it expires if the cluster has no leader.
+//! This module hosts `agent-core` and follows its contract. An accepted assignment is persisted first. Only
+//! restarts begin before a session has delivered a full assignment. A lease is renewed by an acknowledged
+//! heartbeat, or by the agent if the cluster has no leader.
 
 mod capture;
 mod checkpoint_files;
@@ -20,8 +20,9 @@ mod work;
 use crate::fabric::{Fabric, Host, Packet, SimEvent};
 use crate::kernel::{Container, ContainerState, Kernel};
 use crate::user::JOB;
+use agent_core::fence::NodeLease;
 use agent_core::observed::LocalMigration;
-use agent_core::reconcile::mark_started;
+use agent_core::reconcile::{mark_started, reconcile_restarts};
 use agent_core::{Instance, InstanceEvent, InstanceStage, ObservedState, StatusReports, reconcile};
 use dray_model::assignment::{
     Assignment, AssignmentDiff, CheckpointReport, MigrationReport, ReplicaReport, TaskReport,
@@ -38,7 +39,6 @@ use scheduler_core::state::HeldNode;
 use session::Session;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::time::Duration;
 use work::Job;
 
 pub use checkpoint_files::SavedCheckpoint;
@@ -80,6 +80,7 @@ pub enum FromNode {
         sequence: u64,
         /// Generation of the assignment that the agent is following.
         generation: u64,
+        is_unanswered: bool,
     },
     /// Changes in the node's observed state.
     Report {
@@ -107,8 +108,7 @@ pub enum PeerMessage {
     LeaderAge {
         /// ID of the query being answered.
         query: u64,
-        /// Milliseconds since the last acknowledged heartbeat was sent, or `None` if there was none.
-        age_ms: Option<u64>,
+        silence_ms: u64,
     },
     /// A pre-copy round: the pages dirtied since the previous round.
     Pages(TransferRound),
@@ -196,7 +196,8 @@ pub struct Node {
     sessions: u64,
     /// The last accepted assignment.
     assignment: Assignment,
-    lease_ms: u64,
+    /// Saved together with the assignment.
+    lease: NodeLease,
     /// The assignment as persisted on disk. Writes to it fail until `disk_full_until_ms`.
     persisted_assignment: Assignment,
     disk_full_until_ms: u64,
@@ -214,10 +215,6 @@ struct Agent {
     is_on_hold: bool,
     /// Index of the scheduler to try next.
     next: u64,
-    /// When the last acknowledged heartbeat was sent.
-    sent_ms: Option<u64>,
-    /// Send time of the last leader query that confirmed a cluster-wide leader outage.
-    outage_ms: Option<u64>,
     query: Option<LeaderQuery>,
     queries: u64,
     jobs: BTreeMap<InstanceId, Job>,
@@ -246,7 +243,7 @@ impl Node {
             exited_instances: BTreeSet::new(),
             sessions: 0,
             assignment: Assignment::default(),
-            lease_ms: 0,
+            lease: NodeLease::default(),
             persisted_assignment: Assignment::default(),
             disk_full_until_ms: 0,
             agent: Agent::default(),
@@ -280,6 +277,9 @@ impl Node {
         fabric.note(|| format!("node-{} agent starts", self.id));
         self.up = true;
         self.kernel.containers.values_mut().for_each(Container::unthrottle);
+        if self.lease.renewed_ms.is_none() || self.assignment != self.persisted_assignment {
+            self.lease = NodeLease { heard_ms: self.clock.local(fabric.now_ms), ..NodeLease::default() };
+        }
         self.assignment = self.persisted_assignment.clone();
         self.agent = Agent { observed: self.adopt(fabric.now_ms), ..Agent::default() };
         self.fetch_all(fabric);
@@ -320,6 +320,7 @@ impl Node {
     /// Destroys all containers and increments the boot count.
     fn halt(&mut self) {
         self.boot += 1;
+        self.lease = NodeLease::default();
         self.exited_instances.extend(std::mem::take(&mut self.kernel).containers.into_keys());
     }
 
@@ -389,12 +390,12 @@ impl Node {
         match peer {
             PeerMessage::LeaderQuery { query } => {
                 let local_ms = self.clock.local(fabric.now_ms);
-                let age_ms = self.agent.sent_ms.map(|sent| local_ms.saturating_sub(sent));
-                self.send_to_peer(from, PeerMessage::LeaderAge { query, age_ms }, fabric);
+                let silence_ms = self.lease.silence_ms(local_ms);
+                self.send_to_peer(from, PeerMessage::LeaderAge { query, silence_ms }, fabric);
             }
-            PeerMessage::LeaderAge { query, age_ms } => {
+            PeerMessage::LeaderAge { query, silence_ms } => {
                 if let Some(open) = self.agent.query.as_mut().filter(|open| open.number == query) {
-                    open.answers.insert(from, age_ms.map(Duration::from_millis));
+                    open.answers.insert(from, silence_ms);
                 }
             }
             PeerMessage::Pages(round) => self.on_round(from, round, None, fabric),
@@ -436,8 +437,9 @@ impl Node {
 
     /// Reconciles: starts the required actions and reports changes to the scheduler.
     fn act(&mut self, fabric: &mut Fabric) {
-        if self.agent.is_current {
-            let todo = reconcile(&self.assignment, &self.agent.observed, fabric.now_ms);
+        if self.agent.is_current || self.lease.expiry_ms(0) > self.clock.local(fabric.now_ms) {
+            let decide = if self.agent.is_current { reconcile } else { reconcile_restarts };
+            let todo = decide(&self.assignment, &self.agent.observed, fabric.now_ms);
             for (id, action) in todo.actions {
                 fabric.note(|| format!("node-{} {id}: starts action {}", self.id, work::name(&action)));
                 mark_started(&mut self.agent.observed, &id, &action, fabric.now_ms);

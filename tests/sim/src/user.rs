@@ -407,6 +407,7 @@ fn spec(replicas: u32, version: u64, loss: &str) -> WorkloadSpec {
         "migration": {"timeout": "20s"},
         "update": update,
         "onNodeLoss": loss,
+        "lease": if version % 3 == 1 { "12s" } else { "0s" },
         "checkpoint": policy,
     }))
     .expect("a valid spec")

@@ -1,18 +1,17 @@
 //! The simulated cluster and its main event loop.
 
 use crate::check::{InvariantChecker, InvariantViolation, unconverged};
-use crate::disaster;
 use crate::fabric::{Fabric, FaultRates, Host, Packet, SimEvent};
 use crate::failpoints::{Injection, InjectionCounts};
 use crate::faults::{
     FaultProfile, PhaseFault, apply_injection, inject, inject_random, scenario, trigger_phase_faults,
 };
-use crate::membership;
 use crate::node::{self, DriftingClock, Node, name};
 use crate::operator_errors::{self, OperatorErrors, SafeguardCounts};
 use crate::rng::SimRng;
 use crate::scheduler::{self, Scheduler};
 use crate::user::{JOB, User};
+use crate::{disaster, membership};
 use dray_model::ids::InstanceId;
 use scheduler_core::liveness::HeartbeatTiming;
 use scheduler_core::plan::PlannerConfig;
@@ -136,7 +135,7 @@ impl World {
         }
         let migrations_per_link = fabric.rng.chance(500).then_some(1);
         let planning =
-            PlannerConfig { migrations_per_link, failover_delay_ms: 10_000, ..PlannerConfig::default() };
+            PlannerConfig { migrations_per_link, rebuild_delay_ms: 10_000, ..PlannerConfig::default() };
         let scheduler = |id, fabric: &mut Fabric| {
             let clock = clock(fabric);
             let mut scheduler = Scheduler::new(id, clock, timing, planning.clone());

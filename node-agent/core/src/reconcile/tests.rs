@@ -31,6 +31,7 @@ fn task(epoch: u64, desired: DesiredState) -> TaskAssignment {
         image: None,
         secondary_images: Default::default(),
         on_node_loss: NodeLossPolicy::Restart,
+        lease_ms: 0,
         restarts: 0,
         restore: None,
         volumes: Vec::new(),

@@ -1,10 +1,9 @@
 //! Round trips of specs through protobuf, YAML and JSON.
 
 use super::{read, write};
-use crate::Object;
 use crate::json::{self, Json};
 use crate::manifest::check_workload;
-use crate::{descriptor, tree};
+use crate::{Object, descriptor, tree};
 use dray_model::health::{Health, Probe, ProbeCheck, Scheme};
 use dray_model::job::{self, CronPolicy, JobPolicy};
 use dray_model::placement::TopologySpread;
@@ -166,7 +165,7 @@ fn full() -> spec::WorkloadSpec {
             automatic: false,
             fallback: spec::MigrationFallback::Restart,allow_file_renumbering: true,
         },
-        on_node_loss: Some(spec::NodeLossPolicy::Restore),
+        on_node_loss: Some(spec::NodeLossPolicy::Restore),lease: Some(Duration::from_secs(45)),
         checkpoint: Some(spec::CheckpointPolicy { interval: Duration::from_secs(600), keep: 5 }),
         max_unavailable: Some(1),
         job: Some(job()),

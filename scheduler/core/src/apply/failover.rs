@@ -4,13 +4,12 @@
 use super::stale;
 use super::volume_replicas::{discard_replicas, require_fresh_snapshot};
 use super::volumes::{detach, detach_with_warning, existing_group};
-use crate::outcome::OpResult;
-use crate::outcome::Reply;
+use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::replication::{FailoverBlocker, VolumeGroup, counterpart};
 use crate::state::State;
 use dray_model::ids::{NodeName, TaskId};
-use dray_model::{DesiredState, Volume, VolumeDir, VolumeId, VolumeReplica};
+use dray_model::{DesiredState, Node, TaskPhase, Volume, VolumeDir, VolumeId, VolumeReplica};
 
 /// Fails a task's volumes over to their replicas automatically, because the node with the primary copies is
 /// lost.
@@ -25,17 +24,19 @@ pub(super) fn fail_over(state: &mut State, task: &TaskId) -> OpResult {
 pub(super) fn force(state: &mut State, task: &TaskId) -> OpResult {
     let refuse = |why: String| Refusal::NoFailover { task: task.clone(), why };
     let group = VolumeGroup::of_slot(state, task).ok_or_else(|| refuse("the task has no volumes".into()))?;
-    match group.failover() {
-        Ok(_) | Err(FailoverBlocker::TooFarBehind { .. }) => {}
-        Err(blocker) => return Err(refuse(blocker.to_string())),
+    let replica =
+        group.complete_replica().ok_or_else(|| refuse(FailoverBlocker::NoCompleteReplica.to_string()))?;
+    if !state.is_ready(&replica.node) {
+        return Err(refuse(FailoverBlocker::ReplicaLost(replica.node.clone()).to_string()));
     }
-    let lost = &group.first().node;
-    if state.task(task).is_some_and(|task| !state.is_vacant(task)) {
-        return Err(refuse(format!(
-            "the task may still be running on {lost}; if that machine is off, run `clusterctl delete node {lost} --force`"
-        )));
+
+    let primary = state.require_node(&group.first().node)?;
+    check_has_ended(state, task, primary).map_err(refuse)?;
+
+    let ended_ms = group.last_write_ms().unwrap_or(u64::MAX).min(state.clock_ms());
+    if primary.off {
+        state.epoch_grants_mut().release(task);
     }
-    let ended_ms = state.node(lost).map_or(state.clock_ms(), |node| node.since_ms);
     // If the node comes back before the task is rescheduled, the task must not resume there on the detached
     // volumes.
     if state.task(task).is_some_and(|task| task.node.is_some() && !state.has_exited(task)) {
@@ -43,6 +44,24 @@ pub(super) fn force(state: &mut State, task: &TaskId) -> OpResult {
     }
     recover_volumes(state, task, ended_ms);
     Ok(Reply::Done)
+}
+
+/// Checks that a task writes to its volumes no more, or can't start with them.
+fn check_has_ended(state: &State, id: &TaskId, primary: &Node) -> Result<(), String> {
+    let Some(task) = state.task(id).filter(|task| !state.is_vacant(task)) else { return Ok(()) };
+    let name = &primary.name;
+    let fails = matches!(task.observed.phase, TaskPhase::Failed | TaskPhase::BackOff | TaskPhase::Exited);
+    let has_ended = if primary.is_ready() { fails && !primary.silent } else { primary.off };
+
+    if has_ended && !state.is_fenced(task) {
+        Ok(())
+    } else if primary.is_responsive() {
+        Err(format!("the task is running on {name}; to move it with its data, run `clusterctl migrate {id}`"))
+    } else {
+        Err(format!(
+            "the task may still be running on {name}; if that machine is off, run `clusterctl node off {name}`"
+        ))
+    }
 }
 
 /// Recovers a task's volumes after their node is lost: promotes their replicas to primary if these are
@@ -70,7 +89,7 @@ pub(super) fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
     let kept = detach(state, volumes.into_iter().map(without_promoted).collect());
     for (volume, kept) in promoted.into_iter().zip(kept) {
         let message = format!(
-            "failed over to the replica on {} because {lost} is lost: {missing}; the data on {lost} is kept as volume {kept}",
+            "failed over to the replica on {}: {missing}; the data on {lost} is kept as volume {kept}",
             volume.node
         );
         state.warn(&volume.id, "FailedOver", message);

@@ -5,8 +5,7 @@ use super::abort::abort_where;
 use super::adoption::adopt;
 use super::{daemons, stale, users};
 use crate::command::Op;
-use crate::outcome::OpResult;
-use crate::outcome::{Difference, Reply};
+use crate::outcome::{Difference, OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::{HeldNode, State};
 use dray_model::{LogMismatch, LogPosition, NodeName};
@@ -105,6 +104,9 @@ pub(super) fn resume(state: &mut State, ignore_missing_nodes: bool, expected: Op
     let differences = adopt(state);
     state.identity_mut().resume(ignore_missing_nodes);
     state.skip_ids_below(state.identity().generation() * IDS_PER_GENERATION);
+    for node in &missing_nodes {
+        super::nodes::set_off(state, node);
+    }
     daemons::reassign_slots(state);
     super::maintenance::pause_after_hold(state);
     for Difference { object, change } in &differences {

@@ -6,8 +6,7 @@ use super::cluster_version::init_witnesses;
 use super::daemons;
 use super::volume_replicas::require_fresh_snapshot;
 use crate::command::AgentWarning;
-use crate::outcome::OpResult;
-use crate::outcome::{BlockedTask, Reply};
+use crate::outcome::{BlockedTask, OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::replication::VolumeGroup;
 use crate::state::{State, has_stopped};
@@ -70,7 +69,14 @@ fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
     }
     let came_back = old.liveness == Liveness::Lost;
     let since_ms = if came_back { state.clock_ms() } else { old.since_ms };
-    let mut node = Node { info: info.clone(), liveness: Liveness::Ready, since_ms, ..old.clone() };
+    let mut node = Node {
+        info: info.clone(),
+        liveness: Liveness::Ready,
+        since_ms,
+        off: false,
+        expired_lease_ms: 0,
+        ..old.clone()
+    };
     node.relabel();
     let deadline = node.drain_deadline.take_if(|_| booted);
     if node != old {
@@ -82,9 +88,42 @@ fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
     set_silent(state, &name, false);
     if booted {
         restore_after_reboot(state, &name);
+        record_reboot(state, &old);
     }
     if deadline.is_some_and(|deadline| deadline.ends_at_boot) && !old.deleting {
         let _exists = uncordon(state, &name);
+    }
+}
+
+/// Counts a restart for each task that a reboot has ended, so that none stays ready.
+fn record_reboot(state: &mut State, node: &Node) {
+    let had_container = |task: &&Task| matches!(task.observed.phase, TaskPhase::Running | TaskPhase::Unknown);
+    let ended: Vec<TaskId> =
+        state.tasks_on(&node.name).filter(had_container).map(|task| task.id.clone()).collect();
+
+    let message = format!("the machine has rebooted; tasks that restart: {}", ended.len());
+    if node.draining {
+        state.info(&node.name, "Rebooted", message);
+    } else {
+        state.warn(&node.name, "Rebooted", message);
+    }
+
+    let now_ms = state.clock_ms();
+    for id in ended {
+        state.edit_task(&id, |task| {
+            task.observed.phase = TaskPhase::Preparing;
+            task.observed.since_ms = now_ms;
+            task.observed.restarts += 1;
+            task.observed.message = format!("{} has rebooted", node.name);
+        });
+    }
+
+    // The machine may have a new disk.
+    let is_here = |group: &VolumeGroup<'_>| group.is_in_sync() && group.replica_node() == Some(&node.name);
+    let replicated =
+        VolumeGroup::all(state).filter(|group| is_here(group) && state.is_ready(&group.first().node));
+    for volume in replicated.flat_map(|group| group.to_vec()).collect::<Vec<_>>() {
+        state.put_volume(require_fresh_snapshot(state, volume));
     }
 }
 
@@ -152,6 +191,31 @@ pub(super) fn mark_lost(state: &mut State, name: &NodeName, session: u64) -> OpR
     Ok(Reply::Done)
 }
 
+pub(super) fn expire_leases(state: &mut State, name: &NodeName, session: u64, lease_ms: u64) -> OpResult {
+    if state.require_node(name)?.is_ready() || state.session(name).unwrap_or_default() != session {
+        return Err(Refusal::Stale { what: format!("{name} is lost") });
+    }
+
+    state.edit_node(name, |node| node.expired_lease_ms = node.expired_lease_ms.max(lease_ms));
+    Ok(Reply::Done)
+}
+
+/// Accepts an operator's word that a machine is off, unless its agent says otherwise.
+pub(super) fn mark_off(state: &mut State, name: &NodeName) -> OpResult {
+    if state.require_node(name)?.is_responsive() {
+        let problem = format!("{name} has just sent heartbeats; to empty it, run `clusterctl drain {name}`");
+        return Err(Refusal::invalid("name", problem));
+    }
+
+    set_off(state, name);
+    Ok(Reply::Done)
+}
+
+pub(super) fn set_off(state: &mut State, name: &NodeName) {
+    state.edit_node(name, |node| node.off = true);
+    state.warn(name, "Off", "declared off: its tasks may restart elsewhere without waiting for their leases");
+}
+
 /// Sets the phase of a lost node's tasks to `Unknown`, except for tasks that had already stopped.
 fn mark_unknown(state: &mut State, name: &NodeName) {
     let now_ms = state.clock_ms();
@@ -192,7 +256,12 @@ pub(super) fn record_silence(state: &mut State, name: &NodeName, session: u64, s
 
 fn set_silent(state: &mut State, name: &NodeName, silent: bool) {
     if state.node(name).is_some_and(|node| node.silent != silent) {
-        state.edit_node(name, |node| node.silent = silent);
+        state.edit_node(name, |node| {
+            node.silent = silent;
+            node.off &= silent;
+        });
+        // Watchers must see that the tasks' readiness has changed.
+        state.announce_tasks_on(name);
         match silent {
             true => state.warn(name, "Silent", "node is missing heartbeats; its lease is about to expire"),
             false => state.info(name, "HeartbeatResumed", "node is sending heartbeats again"),

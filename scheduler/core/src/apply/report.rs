@@ -5,8 +5,7 @@ use super::abort::abort_undecided;
 use super::{checkpoints, images, nodes, volume_replicas, volumes};
 use crate::command::NodeReport;
 use crate::migration_group;
-use crate::outcome::OpResult;
-use crate::outcome::Reply;
+use crate::outcome::{OpResult, Reply};
 use crate::state::{MigrationResult, State, has_stopped};
 use dray_model::assignment::{MigrationReport, TaskReport};
 use dray_model::ids::{MigrationId, NodeName, TaskId};
@@ -256,7 +255,8 @@ fn commit(state: &mut State, mut migration: Migration) {
     cancel_target_work(state, &task.id);
     let policy = state.workload(&task.id.workload).map_or(NodeLossPolicy::Wait, |w| w.spec.node_loss());
     volumes::commit(state, &migration);
-    state.epoch_grants_mut().assign(&task.id, epoch, policy);
+    let lease_ms = state.workload(&task.id.workload).map_or(0, |workload| workload.spec.lease_ms());
+    state.epoch_grants_mut().assign(&task.id, epoch, policy, lease_ms);
     let message = format!("from {} to {target}, epoch {epoch}; {id}: {}", migration.source, migration.reason);
     state.info(&task.id, "Migrated", message);
     // Write the migration first: that frees the reservation that the task then takes.

@@ -3,11 +3,9 @@
 use super::abort::abort_of_task;
 use super::checkpoints::fail_of_task;
 use super::report::{cancel_target_work, finish_all};
-use super::stale;
-use super::volumes;
+use super::{stale, volumes};
 use crate::checkpoints::{StartSource, start_source};
-use crate::outcome::OpResult;
-use crate::outcome::Reply;
+use crate::outcome::{OpResult, Reply};
 use crate::place::{ClusterSnapshot, Constraints, Horizon, TaskRequirements};
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -83,6 +81,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
     let restore = start.checkpoint().map(|checkpoint| checkpoint.name.clone());
     let instead = if let StartSource::ImageFallback { why } = start { Some(why) } else { None };
     let (revision, policy) = (workload.revision, workload.spec.node_loss());
+    let lease_ms = workload.spec.lease_ms();
     let template = workload.spec.template.clone();
     let devices = state.choose_devices(&task, template.device_count(), node);
     let epoch = state.epoch_grants().next(id);
@@ -91,7 +90,7 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
     let restarts = if lost.is_some() { task.observed.restarts + 1 } else { 0 };
     let preparing =
         TaskStatus { phase: TaskPhase::Preparing, restarts, ..TaskStatus::pending(state.clock_ms(), "") };
-    state.epoch_grants_mut().assign(id, epoch, policy);
+    state.epoch_grants_mut().assign(id, epoch, policy, lease_ms);
     cancel_target_work(state, id);
     volumes::place(state, id, &template, (node, epoch), restore.is_some());
     state.put_task(Task {

@@ -3,14 +3,10 @@
 use super::checkpoints::forget_failed;
 use super::daemons::{assign_slots, reassign_slots};
 use super::jobs::put_run;
-use super::network;
-use super::secrets;
 use super::spec_diff::changed_fields;
 use super::updates::put_revision;
-use super::volume_expansion;
-use super::volumes;
-use crate::outcome::OpResult;
-use crate::outcome::{Reply, WorkloadChange};
+use super::{network, secrets, volume_expansion, volumes};
+use crate::outcome::{OpResult, Reply, WorkloadChange};
 use crate::place::{TaskRequirements, capacity_warning, check_capacity, rule_warnings};
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -214,6 +210,9 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
         true => format!("revision: {revision}, {}", describe_scale(&spec)),
         false => describe_scale(&spec),
     };
+    if spec.lease_ms() > old.spec.lease_ms() {
+        state.lengthen_leases(&old.name, spec.lease_ms());
+    }
     let is_rescheduled = old.spec.cron != spec.cron;
     let scheduled_ms = if is_rescheduled { state.clock_ms() } else { old.scheduled_ms };
     let etag = state.applied().to_string();
@@ -302,6 +301,9 @@ fn warnings(
         );
     }
 
+    if old.is_some_and(|old| old.lease != new.lease && old.lease_ms() > new.lease_ms()) {
+        warnings.push("the shorter lease applies to each task from its next placement or migration".into());
+    }
     let present = state.workload(name).and_then(|workload| state.template(name, workload.revision));
     let same = present.filter(|_| old.is_some_and(|old| old.template == new.template));
     let images = new.template.images().zip(same.into_iter().flat_map(|present| present.images()));
@@ -350,7 +352,7 @@ fn volume_warnings(
     let has_single = new.template.has_volumes() && !is_replicated;
     if policy_changed && has_single && new.on_node_loss == Some(NodeLossPolicy::Restart) {
         warnings.push(
-            "with `onNodeLoss: restart`, a task whose node is lost for 15 seconds restarts on another node with empty \
+            "with `onNodeLoss: restart`, a task whose node is lost beyond its lease restarts on another node with empty \
              volumes; its old data stays on the lost node (see `clusterctl get volumes`)"
                 .into(),
         );

@@ -71,7 +71,7 @@ pub fn explain_node(state: &State, loads: &ClusterLoad, node: &Node, now_ms: u64
     let closed = [
         (node.cordoned, "the node is cordoned"),
         (node.disk_pressure, "the node is under disk pressure"),
-        (node.silent, "the node is silent (missed heartbeats)"),
+        (node.silent, &crate::place::waiting::silent_reason(&node.name)),
     ];
     for (_, why) in closed.iter().filter(|(applies, _)| *applies) {
         all.push(("Closed", format!("accepts no new tasks: {why}")));

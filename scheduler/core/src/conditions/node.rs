@@ -2,6 +2,7 @@
 
 use super::READY;
 use crate::outcome::BlockedTask;
+use crate::place::waiting::silent_reason;
 use crate::place::{ClusterSnapshot, DrainPlan, plan_drain};
 use crate::state::State;
 use dray_model::{Condition, Migration, Node};
@@ -19,7 +20,7 @@ pub fn of_node(state: &State, node: &Node) -> Vec<Condition> {
 fn ready(node: &Node) -> Condition {
     match (node.is_ready(), node.silent) {
         (false, _) => Condition::unmet(READY, "Lost", "the node is lost"),
-        (true, true) => Condition::unmet(READY, "Silent", "the node is missing heartbeats"),
+        (true, true) => Condition::unmet(READY, "Silent", silent_reason(&node.name)),
         (true, false) => Condition::met(READY, "Heartbeating", ""),
     }
 }

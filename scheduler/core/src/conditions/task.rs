@@ -12,7 +12,7 @@ const MIGRATABLE: &str = "Migratable";
 /// Returns a task's conditions: `Ready`, `Exited` and `Migratable`. The messages don't say why a pending task has no
 /// node; see [`crate::place::waiting`].
 pub fn of_task(state: &State, task: &Task) -> Vec<Condition> {
-    vec![ready(task), exited(task), migratable(state, task)]
+    vec![ready(state, task), exited(task), migratable(state, task)]
 }
 
 fn migratable(state: &State, task: &Task) -> Condition {
@@ -28,8 +28,8 @@ fn migratable(state: &State, task: &Task) -> Condition {
 }
 
 /// Whether a task is ready, and isn't about to be stopped by a checkpoint or replaced by a restored one.
-pub(super) fn is_ready(task: &Task) -> bool {
-    task.observed.is_ready() && task.restore.is_none() && task.suspended.is_none()
+pub(super) fn is_ready(state: &State, task: &Task) -> bool {
+    state.is_task_ready(task) && task.restore.is_none() && task.suspended.is_none()
 }
 
 /// Returns the failed `Ready` condition of a task that a checkpoint has stopped.
@@ -65,9 +65,12 @@ pub(super) fn status(task: &Task) -> &'static str {
     }
 }
 
-fn ready(task: &Task) -> Condition {
-    if is_ready(task) {
+fn ready(state: &State, task: &Task) -> Condition {
+    if is_ready(state, task) {
         return Condition::met(READY, status(task), "");
+    }
+    if state.node_of(task).is_some_and(|node| node.silent) && task.observed.is_ready() {
+        return Condition::unmet(READY, "NodeSilent", crate::place::waiting::reason(state, task));
     }
     let reason = if task.restore.is_some() { "Restoring" } else { status(task) };
     let failure = suspension(task).or_else(|| final_exit(task));

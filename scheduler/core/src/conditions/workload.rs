@@ -91,7 +91,8 @@ impl<'a> WorkloadView<'a> {
     /// pending task is explained, because an explanation may examine every node.
     fn blocker(&self) -> String {
         let is_finished = |task: &Task| self.state.has_exited(task) && has_succeeded(task);
-        let unready = self.tasks.iter().copied().filter(|task| !task::is_ready(task) && !is_finished(task));
+        let unready =
+            self.tasks.iter().copied().filter(|task| !task::is_ready(self.state, task) && !is_finished(task));
         let (pending, placed): (Vec<&Task>, Vec<&Task>) =
             unready.partition(|task| self.state.is_waiting(task));
         let explain = |task: &&Task| {
@@ -108,7 +109,7 @@ impl<'a> WorkloadView<'a> {
 
     /// Counts the ready tasks at the current revision, up to the desired number.
     fn ready_count(&self) -> usize {
-        self.updated_tasks().filter(|task| task::is_ready(task)).count().min(self.wanted())
+        self.updated_tasks().filter(|task| task::is_ready(self.state, task)).count().min(self.wanted())
     }
 
     /// Returns the tasks at the current revision. Those of earlier revisions will be replaced.

@@ -12,7 +12,8 @@ use std::collections::BTreeSet;
 /// order.
 pub(crate) fn propose(state: &State) -> Option<BTreeSet<NodeName>> {
     let witness_sets = state.witnesses();
-    let is_fit = |node: &Node| node.is_ready() && !node.deleting;
+    let excused = excused(state);
+    let is_fit = |node: &Node| node.is_ready() && !node.deleting && Some(&node.name) != excused;
     let retained: Vec<&NodeName> =
         witness_sets.current().filter(|name| state.node(name).is_some_and(is_fit)).collect();
     let is_complete = retained.len() == WITNESS_COUNT && witness_sets.current().count() == WITNESS_COUNT;
@@ -26,6 +27,16 @@ pub(crate) fn propose(state: &State) -> Option<BTreeSet<NodeName>> {
     let members = retained.into_iter().chain(others.into_iter().map(|(_, name)| name));
     let members: BTreeSet<NodeName> = members.take(WITNESS_COUNT).cloned().collect();
     (!members.is_empty() && !members.iter().eq(witness_sets.current())).then_some(members)
+}
+
+/// Returns the drained one of two nodes. If it were a witness, its reboot would leave the other
+/// without a majority.
+pub(crate) fn excused(state: &State) -> Option<&NodeName> {
+    let nodes: Vec<&Node> = state.ready_nodes().filter(|node| !node.deleting).take(3).collect();
+    match nodes[..] {
+        [one, other] | [other, one] if one.draining && !other.draining => Some(&one.name),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

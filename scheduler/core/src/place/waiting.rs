@@ -4,10 +4,11 @@
 use crate::checkpoints::start_source;
 use crate::place::{ClusterSnapshot, Constraints, Horizon, Ranking, TaskRequirements};
 use crate::replication::{FailoverBlocker, VolumeGroup};
-use crate::state::State;
-use dray_model::ids::{CheckpointName, WorkloadName};
+use crate::state::{State, has_stopped};
+use dray_model::ids::{CheckpointName, NodeName, WorkloadName};
 use dray_model::{Task, Workload};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// Explains why tasks are pending, for many tasks in the same cluster state. A workload's tasks are usually
 /// pending for the same reason, so the reason is cached per workload.
@@ -26,9 +27,12 @@ impl<'a> PendingReasons<'a> {
     /// empty.
     pub fn of(&mut self, task: &'a Task) -> String {
         if !self.state.is_waiting(task) {
-            return task.observed.message.clone();
+            return unreachable_reason(self.state, task).unwrap_or_else(|| task.observed.message.clone());
         }
-        let is_common = task.node.is_none() && task.restore.is_none() && task.suspended.is_none();
+        let is_pinned =
+            self.state.is_daemon_task(task) || self.state.volumes().of_slot(&task.id).next().is_some();
+        let is_common =
+            !is_pinned && task.node.is_none() && task.restore.is_none() && task.suspended.is_none();
         let explain = || pending_reason(self.state, task);
         let why = match is_common {
             true => self.common.entry(&task.id.workload).or_insert_with(explain).clone(),
@@ -41,6 +45,32 @@ impl<'a> PendingReasons<'a> {
 /// Returns why a single task isn't running. May be empty.
 pub fn reason(state: &State, task: &Task) -> String {
     PendingReasons::new(state).of(task)
+}
+
+/// Explains why nothing fails over from a silent node, and names the way out.
+pub(crate) fn silent_reason(node: &NodeName) -> String {
+    format!(
+        "{node} is silent, and counts as lost only while half of the nodes respond; if its machine is off, run \
+         `clusterctl node off {node}`"
+    )
+}
+
+/// Explains what a task on a silent or lost node waits for.
+fn unreachable_reason(state: &State, task: &Task) -> Option<String> {
+    let node = state.node_of(task).filter(|_| !has_stopped(task))?;
+    let name = &node.name;
+    if node.is_ready() {
+        return node.silent.then(|| silent_reason(name));
+    }
+
+    let grant = state.epoch_grants().get(&task.id)?;
+    let lease = humantime::format_duration(Duration::from_millis(grant.lease_ms));
+    (grant.on_node_loss.is_leased() && !node.has_expired(grant.lease_ms)).then(|| {
+        format!(
+            "{name} is lost, but may run the task for its lease of {lease}; if the machine is off, run \
+             `clusterctl node off {name}`"
+        )
+    })
 }
 
 /// Returns how many more tasks of a job may start under its `parallelism`. `None` means no limit.
@@ -106,7 +136,7 @@ fn failover_hint(state: &State, task: &Task) -> Option<String> {
         Err(blocker) => blocker,
     };
     let remedy = match blocker {
-        FailoverBlocker::TooFarBehind { .. } => {
+        FailoverBlocker::TooFarBehind { .. } | FailoverBlocker::NeedsConsent { .. } => {
             format!("; run `clusterctl volume failover {}` to accept the data loss", task.id)
         }
         FailoverBlocker::NoCompleteReplica => "; run `clusterctl get volumes` to check for older data".into(),

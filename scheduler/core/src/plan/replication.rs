@@ -12,9 +12,8 @@ use dray_model::spec::NodeLossPolicy;
 use dray_model::{Liveness, Node};
 use std::collections::BTreeMap;
 
-/// Fails tasks on lost nodes over to their volume replicas. With `onNodeLoss: restart`, failover doesn't wait
-/// for the node to return.
-pub(super) fn plan_failovers(state: &State, now_ms: u64, config: &PlannerConfig, plan: &mut Plan) {
+/// Fails tasks on lost nodes over to their volume replicas.
+pub(super) fn plan_failovers(state: &State, plan: &mut Plan) {
     let lost =
         state.nodes().values().filter(|node| node.liveness == Liveness::Lost && !state.is_removable(node));
     for node in lost {
@@ -22,10 +21,7 @@ pub(super) fn plan_failovers(state: &State, now_ms: u64, config: &PlannerConfig,
         // volumes.
         let slots = state.volumes().on_node(&node.name).filter(|volume| !volume.id.is_detached());
         for task in slots.filter_map(|volume| state.task(&volume.id.task)) {
-            let chosen = state.workload(&task.id.workload).and_then(|workload| workload.spec.on_node_loss);
-            let is_due =
-                chosen == Some(NodeLossPolicy::Restart) || is_past_failover_delay(node, now_ms, config);
-            if is_due && state.is_waiting(task) && state.can_fail_over(&task.id) {
+            if state.is_waiting(task) && state.can_fail_over(&task.id) {
                 let op = Op::FailOver { task: task.id.clone() };
                 plan.push_for(&task.id, op, format!("{} is lost", node.name));
             }
@@ -47,8 +43,8 @@ pub(super) fn plan_replication(
     }
 }
 
-fn is_past_failover_delay(node: &Node, now_ms: u64, config: &PlannerConfig) -> bool {
-    node.liveness == Liveness::Lost && now_ms.saturating_sub(node.since_ms) >= config.failover_delay_ms
+fn is_past_rebuild_delay(node: &Node, now_ms: u64, config: &PlannerConfig) -> bool {
+    node.liveness == Liveness::Lost && now_ms.saturating_sub(node.since_ms) >= config.rebuild_delay_ms
 }
 
 struct ReplicaPlanner<'a, 'p> {
@@ -97,7 +93,7 @@ impl<'a> ReplicaPlanner<'a, '_> {
     fn plan_required_replica(&mut self, group: &VolumeGroup<'a>) {
         let (id, target) = (group.first().id.clone(), self.target(group));
         let is_usable = |node: &Node| {
-            !is_past_failover_delay(node, self.now_ms, self.config)
+            !is_past_rebuild_delay(node, self.now_ms, self.config)
                 && !node.disk_pressure
                 && !node.draining
                 && group.fits(node)

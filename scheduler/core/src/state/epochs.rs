@@ -21,6 +21,8 @@ pub struct EpochGrant {
     /// The node loss policy sent to the task's current node. With `Restart` or `Restore`, the task runs under
     /// a lease: the node freezes it when the lease expires.
     pub on_node_loss: NodeLossPolicy,
+    /// The longest lease that the node may have been sent.
+    pub lease_ms: u64,
 }
 
 /// The fencing epochs and node loss policies of all tasks.
@@ -44,6 +46,18 @@ impl EpochGrants {
         self.get(task).map(|grant| grant.on_node_loss).unwrap_or(NodeLossPolicy::Restart)
     }
 
+    /// Returns the lease under which the task's current node runs it.
+    pub fn lease_ms(&self, task: &TaskId) -> u64 {
+        self.get(task).map_or(0, |grant| grant.lease_ms)
+    }
+
+    /// Lengthens a task's lease, and returns whether it was shorter. A lease that a node holds can't be shortened.
+    pub(super) fn lengthen(&mut self, task: &TaskId, lease_ms: u64) -> bool {
+        let Some(grant) = self.get(task).filter(|grant| grant.lease_ms < lease_ms) else { return false };
+        self.tasks.insert(task.clone(), EpochGrant { lease_ms, ..grant });
+        true
+    }
+
     /// Returns the next unused fencing epoch for a task.
     pub fn next(&self, task: &TaskId) -> Epoch {
         self.get(task).map_or(self.floor, |grant| grant.highest).next()
@@ -51,9 +65,15 @@ impl EpochGrants {
 
     /// Records a task's assignment to a new node, with the fencing epoch and node loss policy sent to that
     /// node.
-    pub(crate) fn assign(&mut self, task: &TaskId, epoch: Epoch, on_node_loss: NodeLossPolicy) {
+    pub(crate) fn assign(
+        &mut self,
+        task: &TaskId,
+        epoch: Epoch,
+        on_node_loss: NodeLossPolicy,
+        lease_ms: u64,
+    ) {
         let highest = self.get(task).map_or(epoch, |grant| grant.highest.max(epoch));
-        self.tasks.insert(task.clone(), EpochGrant { highest, on_node_loss });
+        self.tasks.insert(task.clone(), EpochGrant { highest, on_node_loss, lease_ms });
     }
 
     /// Reserves the fencing epoch under which a migration's target node will run the task if the migration
@@ -93,7 +113,7 @@ mod tests {
         let task: TaskId = "redis-0".parse().unwrap();
         let mut grants = EpochGrants::default();
         assert_eq!(grants.next(&task), Epoch(1));
-        grants.assign(&task, Epoch(1), NodeLossPolicy::Restart);
+        grants.assign(&task, Epoch(1), NodeLossPolicy::Restart, 0);
         grants.reserve(&task, Epoch(2));
         assert_eq!(grants.next(&task), Epoch(3), "a migration to epoch 2 was aborted");
         grants.retire(&task);

@@ -169,6 +169,16 @@ impl State {
         self.changes.push(Change::Workload(name));
     }
 
+    /// Gives a workload's tasks on ready nodes at least this lease.
+    pub(crate) fn lengthen_leases(&mut self, name: &WorkloadName, lease_ms: u64) {
+        let reachable = self.tasks_of(name).filter(|task| self.node_of(task).is_some_and(Node::is_ready));
+        for task in reachable.cloned().collect::<Vec<_>>() {
+            if self.tables.grants.lengthen(&task.id, lease_ms) {
+                self.affect_task(&task);
+            }
+        }
+    }
+
     /// Stores the template of a workload revision that repeats an earlier one, keeping the container image
     /// digests that it is pinned to. Call this before writing the workload.
     pub(crate) fn keep_template(&mut self, name: &WorkloadName, revision: u64, template: Arc<Template>) {
@@ -295,6 +305,11 @@ impl State {
         }
         self.affect_node(&name);
         self.changes.push(Change::Node(name));
+    }
+
+    /// Tells watchers that a node's tasks look different, although their records haven't changed.
+    pub(crate) fn announce_tasks_on(&mut self, name: &NodeName) {
+        self.changes.extend(self.usage.of_node(name).tasks.iter().cloned().map(Change::Task));
     }
 
     /// Edits a node. Does nothing if the node doesn't exist.

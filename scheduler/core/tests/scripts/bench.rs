@@ -16,8 +16,7 @@ use dray_model::node::{Capabilities, NodeInfo};
 use dray_model::object::{ObjectDefinition, ObjectSpec};
 use dray_model::resources::ResourceAmounts;
 use dray_model::spec::{Labels, MigrationOverrides, WorkloadSpec};
-use dray_model::task::Exit;
-use dray_model::task::Migratability;
+use dray_model::task::{Exit, Migratability};
 use dray_model::{CpuFeatures, CpuMillis, DesiredState, MemoryBytes, TaskPhase};
 use scheduler_core::apply::apply_noop;
 use scheduler_core::command::{CheckpointRequest, ImportedCheckpoint, NodeReport};
@@ -100,6 +99,7 @@ impl Bench {
     /// conditions KIND/NAME               prints an object's conditions
     /// undo NAME [REVISION], pause|resume NAME
     /// cordon|uncordon|drain|lose NAME    [session=] [drain NAME within=SECONDS shutdown=yes]
+    /// off NODE, expire NODE MILLISECONDS  declares a node off; its leases of up to that length expire [apply NAME lease=]
     /// maintain, tick: see `Bench::maintenance`
     /// migrate TASK,.. [NODE] [mode= timeout= timely=cancel|force], abort MIGRATION WHY
     /// rebalance, balancer, taint, use, measure, round, finish, why: see `Bench::balancing`
@@ -274,6 +274,15 @@ impl Bench {
         match args.at(0) {
             "failover" => Op::ForceFailover { task: args.at(1).parse().unwrap() },
             "relocate" => Op::MoveVolume { id: args.at(1).parse().unwrap(), node: name(args.at(2)) },
+            "off" => Op::MarkNodeOff { node: name(args.at(1)) },
+            "expire" => {
+                let node = name(args.at(1));
+                Op::ExpireLeases {
+                    session: self.state.session(&node).unwrap(),
+                    node,
+                    lease_ms: args.at(2).parse().unwrap(),
+                }
+            }
             "bring" => self.bring(args),
             "namespace" => namespace(args),
             "unnamespace" => Op::DeleteObject { key: format!("namespace/{}", args.at(1)) },
@@ -645,6 +654,7 @@ fn spec(args: &ScriptArgs<'_>) -> WorkloadSpec {
             "mode": args.key("mode").unwrap_or("auto"), "timeout": "1m",
             "onTimeout": args.key("timely").unwrap_or("cancel"), "fallback": args.key("fallback").unwrap_or("none"),
         },
+        "lease": Some(args.key("lease").unwrap_or("0s")).filter(|lease| *lease != "unsaid"),
         "onNodeLoss": Some(args.key("loss").unwrap_or("restart")).filter(|loss| *loss != "unsaid"),
         "update": {
             "parallelism": args.key("at-once").unwrap_or("1").parse::<u32>().unwrap(),

@@ -104,12 +104,13 @@ impl Node {
     fn send_heartbeat(&mut self, fabric: &mut Fabric) {
         let (now_ms, local_ms) = (fabric.now_ms, self.clock.local(fabric.now_ms));
         if let Some(session) = &mut self.agent.session {
+            let is_unanswered = !session.beats.is_empty();
             session.sequence += 1;
             session.last_beat_ms = now_ms;
             session.beats.insert(session.sequence, local_ms);
             let sequence = session.sequence;
             self.send_to_scheduler(
-                FromNode::Heartbeat { sequence, generation: self.assignment.generation },
+                FromNode::Heartbeat { sequence, generation: self.assignment.generation, is_unanswered },
                 fabric,
             );
         }
@@ -131,7 +132,8 @@ impl Node {
             ToNode::Welcome { heartbeat_ms, lease_ms } => {
                 (session.joined, self.agent.is_on_hold) = (true, false);
                 session.heartbeat_ms = heartbeat_ms;
-                self.lease_ms = lease_ms;
+                self.lease.duration_ms = lease_ms;
+                self.lease.heard_ms = self.clock.local(fabric.now_ms);
                 self.report(StatusReports::new(&self.assignment, &self.agent.observed), fabric);
             }
             ToNode::Full(assignment) => {
@@ -160,8 +162,9 @@ impl Node {
         let later = session.beats.split_off(&(sequence + 1));
         let answered = std::mem::replace(&mut session.beats, later);
         if let Some(sent_ms) = answered.get(&sequence) {
-            self.agent.sent_ms = self.agent.sent_ms.max(Some(*sent_ms));
-            self.renew_leases(fabric.now_ms);
+            self.lease.heard_ms = self.clock.local(fabric.now_ms);
+            self.lease.renew(*sent_ms);
+            self.renew_leases();
         }
     }
 

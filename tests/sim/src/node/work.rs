@@ -229,11 +229,12 @@ impl Node {
     /// Returns the task's lease expiry on the local clock: `Some(None)` if it needs no lease, and `None` if
     /// the lease has expired.
     fn lease_end(&self, task: &TaskAssignment, now_ms: u64) -> Option<Option<u64>> {
-        match (task.on_node_loss.is_leased(), self.remaining_ms(now_ms)) {
-            (false, _) => Some(None),
-            (true, 0) => None,
-            (true, left_ms) => Some(Some(self.clock.local(now_ms) + left_ms)),
+        if !task.on_node_loss.is_leased() {
+            return Some(None);
         }
+
+        let expiry_ms = self.lease.expiry_ms(task.lease_ms);
+        (expiry_ms > self.clock.local(now_ms)).then_some(Some(expiry_ms))
     }
 
     /// Unpacks a checkpoint while a shim waits to restore it. This is slow, so the agent may crash in the

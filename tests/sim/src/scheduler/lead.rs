@@ -123,7 +123,9 @@ impl Scheduler {
         let (Some(replica), Some(leading)) = (&mut self.replica, &mut self.leading) else { return };
         fabric.wall_ahead_ms = now_ms.saturating_sub(fabric.now_ms);
         let state = replica.state();
-        let verdicts = leading.tracker.as_mut().map(|tracker| tracker.verdicts(state, local_ms));
+        let verdicts = leading.tracker.as_mut().map(|tracker| {
+            [tracker.verdicts(state, local_ms), tracker.silence_changes(state, local_ms)].concat()
+        });
         let steps = plan(state, now_ms, &self.planning).steps.into_iter().map(|step| step.op);
         let ops: Vec<Op> = verdicts
             .unwrap_or_default()

@@ -8,7 +8,7 @@ use dray_model::{LogMismatch, LogPosition, NodeName};
 use scheduler_core::apply::plan_record_held_node;
 use scheduler_core::assignment::{CheckpointAssignments, assignment_with};
 use scheduler_core::command::NodeReport;
-use scheduler_core::liveness::HeartbeatAction;
+use scheduler_core::liveness::{Heartbeat, HeartbeatAction};
 use scheduler_core::replica::{AppliedProposal, LeadershipLost};
 use scheduler_core::{AffectedNodes, Command, Op, Replica, Reply, assignment, diff_to_send};
 
@@ -60,8 +60,8 @@ impl Scheduler {
                     self.send_to_agent(id, node, ToNode::Redirect { leader }, fabric);
                 }
             }
-            FromNode::Heartbeat { sequence, generation } => {
-                self.on_heartbeat((id, node), sequence, generation, fabric)
+            FromNode::Heartbeat { sequence, generation, is_unanswered } => {
+                self.on_heartbeat((id, node), sequence, Heartbeat { generation, is_unanswered }, fabric)
             }
             FromNode::Report {
                 tasks,
@@ -168,12 +168,18 @@ impl Scheduler {
 
     /// Handles a heartbeat. It counts for liveness at once, but is acknowledged only after a quorum confirms
     /// that this scheduler was still the leader when it arrived.
-    fn on_heartbeat(&mut self, (id, node): (u64, u64), sequence: u64, generation: u64, fabric: &mut Fabric) {
+    fn on_heartbeat(
+        &mut self,
+        (id, node): (u64, u64),
+        sequence: u64,
+        heartbeat: Heartbeat,
+        fabric: &mut Fabric,
+    ) {
         let local_ms = self.clock.local(fabric.now_ms);
         let Some(number) = self.sessions.get(&id).and_then(|session| session.number) else { return };
         let tracker = self.leading.as_mut().and_then(|leading| leading.tracker.as_mut());
         let beat = tracker.map_or(HeartbeatAction::Close, |tracker| {
-            tracker.heartbeat(&name(node), number, generation, local_ms)
+            tracker.heartbeat(&name(node), number, heartbeat, local_ms)
         });
         let ticket = self.replica.as_mut().map(|replica| replica.read_index());
         match (beat, ticket) {

@@ -168,7 +168,7 @@ impl<'a> Adoption<'a> {
             migration_history: old.map(|old| old.migration_history).unwrap_or_default(),
             nominated_node: None,
         };
-        self.new.grants.assign(id, assigned.epoch, assigned.on_node_loss);
+        self.new.grants.assign(id, assigned.epoch, assigned.on_node_loss, assigned.lease_ms);
         self.new.tasks.insert(id.clone(), task);
     }
 
