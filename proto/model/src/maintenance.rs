@@ -1,7 +1,7 @@
 //! Rolling maintenance: drains, patches and reboots the machines, one at a time.
 //!
 //! ```text
-//! for each node:  Waiting -> Draining -> Connections -> Command -> Rebooting -> Recovering
+//! for each node:  Waiting -> Draining -> Connections -> Command -> Rebooting -> Recovering -> Returning
 //! ```
 
 use crate::ids::{NodeName, TaskId};
@@ -23,6 +23,8 @@ pub struct MaintenanceSpec {
     pub cut_connections: bool,
     /// Whether a machine may go down although the schedulers then have no quorum.
     pub allow_outage: bool,
+    /// Whether tasks that can't leave a machine may be stopped during its turn.
+    pub allow_stop: bool,
 }
 
 /// A command that an agent runs on its machine, as root.
@@ -84,8 +86,10 @@ pub enum MaintenanceStep {
     Connections,
     Command,
     Rebooting,
-    /// Waits for the machine's agent, scheduler and daemons, and for the drained tasks.
+    /// Waits for the machine's agent, scheduler and daemons.
     Recovering,
+    /// Uncordons the node, and waits for the drained tasks and for volume replicas.
+    Returning,
 }
 
 impl Maintenance {
@@ -103,14 +107,15 @@ impl Maintenance {
 
     /// The step after the current one, or `None` if the node's turn ends.
     pub fn next_step(&self) -> Option<MaintenanceStep> {
-        use MaintenanceStep::{Command, Connections, Draining, Rebooting, Recovering, Waiting};
+        use MaintenanceStep::{Command, Connections, Draining, Rebooting, Recovering, Returning, Waiting};
         match self.step {
             Waiting => Some(Draining),
             Draining => Some(Connections),
             Connections if self.spec.command.is_some() => Some(Command),
             Connections | Command if self.spec.reboot => Some(Rebooting),
             Connections | Command | Rebooting => Some(Recovering),
-            Recovering => None,
+            Recovering => Some(Returning),
+            Returning => None,
         }
     }
 }

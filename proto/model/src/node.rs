@@ -33,6 +33,9 @@ pub struct Node {
     pub draining_since_ms: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_deadline: Option<DrainDeadline>,
+    /// Set during the node's turn in a maintenance, after which it is expected back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outage: Option<PlannedOutage>,
     /// Whether an operator has marked the node for deletion. It is removed once its heartbeats have timed
     /// out.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -64,6 +67,13 @@ pub struct Node {
     /// Only tasks that tolerate all of these taints run on the node. Written by users.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub taints: BTreeSet<String>,
+}
+
+/// How a maintenance treats the tasks that can't leave a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlannedOutage {
+    /// Whether they may be stopped until the node is back, even without `fallback: restart`.
+    pub allow_stop: bool,
 }
 
 /// When a draining node is expected to go down.
@@ -104,6 +114,7 @@ impl Node {
             draining: false,
             draining_since_ms: 0,
             drain_deadline: None,
+            outage: None,
             deleting: false,
             off: false,
             expired_lease_ms: 0,

@@ -672,7 +672,7 @@ pub enum MigrationFallback {
     /// The task stays on its node.
     #[default]
     None,
-    /// The task restarts on another node, unless it has volumes.
+    /// The task restarts on another node, unless it has volumes. Failing that, a maintenance stops it meanwhile.
     Restart,
 }
 

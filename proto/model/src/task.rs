@@ -148,6 +148,15 @@ impl TaskStatus {
         TaskStatus { phase: TaskPhase::Pending, since_ms, message: message.into(), ..TaskStatus::default() }
     }
 
+    /// Whether a task is ready or once was. A working task can become unready, for example while its database is
+    /// down.
+    pub fn has_been_ready(&self) -> bool {
+        // The start time comes from the node's clock, and the readiness transition time from the scheduler's.
+        const CLOCK_SKEW_MS: u64 = 2000;
+        let TaskStatus { phase, since_ms, last_transition_ms, .. } = *self;
+        self.is_ready() || (phase == TaskPhase::Running && last_transition_ms > since_ms + CLOCK_SKEW_MS)
+    }
+
     /// Whether the task is running and ready to serve.
     pub fn is_ready(&self) -> bool {
         self.phase == TaskPhase::Running && !self.unready

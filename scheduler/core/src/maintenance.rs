@@ -10,10 +10,12 @@ use crate::liveness::witnesses;
 use crate::load::ClusterLoad;
 use crate::outcome::BlockedTask;
 use crate::place::{ClusterSnapshot, plan_drain, to_drain, waits_for_budget};
+use crate::replication::VolumeGroup;
 use crate::state::State;
 use dray_model::ids::NodeName;
 use dray_model::maintenance::{MachineCommand, Maintenance, MaintenanceSpec, MaintenanceStep};
-use dray_model::{DesiredState, Node, TaskId};
+use dray_model::node::PlannedOutage;
+use dray_model::{DesiredState, Node, Task, TaskId};
 use humantime::format_duration;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -97,10 +99,16 @@ pub fn blocker(state: &State, spec: &MaintenanceSpec, node: &Node, seen: &Observ
         state.applied() + 1,
         &Command::new(state.clock_ms(), Op::Drain { node: name.clone() }),
     );
+    draft.edit_node(name, |node| node.outage = Some(PlannedOutage { allow_stop: spec.allow_stop }));
+    let remedy = if spec.allow_stop {
+        ""
+    } else {
+        "; to stop such tasks during their machine's turn, use --allow-stop"
+    };
     let blocked = plan_drain(ClusterSnapshot::with_loads(&draft, &seen.loads), name).blocked;
     let stays = blocked.first().map(|BlockedTask { task, reason }| match blocked.len() - 1 {
-        0 => format!("{task} can't leave {name}: {reason}"),
-        more => format!("{task} and {more} more can't leave {name}: {reason}"),
+        0 => format!("{task} can't leave {name}: {reason}{remedy}"),
+        more => format!("{task} and {more} more can't leave {name}: {reason}{remedy}"),
     });
     quorum_blocker(state, spec, node, seen).or(stays)
 }
@@ -133,7 +141,10 @@ pub fn question(state: &State, running: &Maintenance, seen: &Observation) -> Opt
         {
             None
         }
-        MaintenanceStep::Waiting | MaintenanceStep::Draining | MaintenanceStep::Recovering => None,
+        MaintenanceStep::Waiting
+        | MaintenanceStep::Draining
+        | MaintenanceStep::Recovering
+        | MaintenanceStep::Returning => None,
         MaintenanceStep::Connections => Some(AgentQuestion::Connections),
         MaintenanceStep::Command => running.spec.command.clone().map(AgentQuestion::Run),
         MaintenanceStep::Rebooting => {
@@ -156,7 +167,7 @@ pub fn decide(
     };
     let is_late =
         since(running.since_ms) >= running.spec.step_timeout && running.step != MaintenanceStep::Connections;
-    let change = match status(state, running, node, seen, since(running.since_ms)) {
+    let change = match status(state, running, node, seen, now_ms) {
         StepStatus::Done => match successor(state, running, node, seen) {
             Some(other) => return Some(MaintenanceAction::TransferLeadership(other)),
             None => MaintenanceChange::Advance { attempt },
@@ -183,20 +194,18 @@ pub fn decide(
 
 /// Returns the scheduler that must take over before the next step, preferring one whose machine is done.
 fn successor(state: &State, running: &Maintenance, node: &Node, seen: &Observation) -> Option<u64> {
-    let is_back = matches!(running.step, MaintenanceStep::Rebooting | MaintenanceStep::Recovering);
+    let is_back = matches!(
+        running.step,
+        MaintenanceStep::Rebooting | MaintenanceStep::Recovering | MaintenanceStep::Returning
+    );
     let own = scheduler_on(state, node).filter(|own| *own == seen.leader && !is_back)?;
     let pending: BTreeSet<u64> =
         running.pending.iter().filter_map(|name| scheduler_on(state, state.node(name)?)).collect();
     substitutes(state, own, seen).min_by_key(|id| pending.contains(id))
 }
 
-fn status(
-    state: &State,
-    running: &Maintenance,
-    node: &Node,
-    seen: &Observation,
-    elapsed: Duration,
-) -> StepStatus {
+fn status(state: &State, running: &Maintenance, node: &Node, seen: &Observation, now_ms: u64) -> StepStatus {
+    let elapsed = Duration::from_millis(now_ms.saturating_sub(running.since_ms));
     let (name, spec) = (&node.name, &running.spec);
     // Each step after this one may take the machine down.
     let if_safe =
@@ -207,7 +216,10 @@ fn status(
             blocker(state, spec, node, seen).map_or(StepStatus::Done, |why| blocked(state, node, why))
         }
         (MaintenanceStep::Recovering, _) => {
-            unhealthy(state, running, node, seen).map_or(StepStatus::Done, StepStatus::Waiting)
+            unhealthy(state, node, seen, now_ms).map_or(StepStatus::Done, StepStatus::Waiting)
+        }
+        (MaintenanceStep::Returning, _) => {
+            degraded(state, running, now_ms).map_or(StepStatus::Done, StepStatus::Waiting)
         }
         (MaintenanceStep::Rebooting, _) if node.info.boot_id != running.boot_id => StepStatus::Done,
         _ if !node.draining => StepStatus::Failed(format!("{name} was uncordoned")),
@@ -274,12 +286,9 @@ fn is_needed_as_witness(state: &State, node: &Node) -> bool {
         && in_use.any(|members| members.len() > 1 && members.contains(&node.name))
 }
 
-/// Returns what hasn't come back yet, on a machine or among the tasks that have left it.
-fn unhealthy(state: &State, running: &Maintenance, node: &Node, seen: &Observation) -> Option<String> {
+/// Returns what hasn't come back yet on a machine.
+fn unhealthy(state: &State, node: &Node, seen: &Observation, now_ms: u64) -> Option<String> {
     let name = &node.name;
-    let daemons = state.tasks_on(name).filter(|task| state.is_daemon_task(task));
-    let tasks = daemons.chain(running.drained.iter().filter_map(|id| state.task(id)));
-    let mut tasks = tasks.filter(|task| task.desired == DesiredState::Run && !task.paused);
     if !node.is_responsive() {
         Some(format!("waiting for the agent of {name}"))
     } else if node.info.capabilities.criu.is_empty()
@@ -291,69 +300,39 @@ fn unhealthy(state: &State, running: &Maintenance, node: &Node, seen: &Observati
     } else if let Some(id) = scheduler_on(state, node).filter(|id| !seen.healthy.contains(id)) {
         Some(format!("waiting for scheduler {id} to catch up"))
     } else {
-        let unready = tasks.find(|task| !task.observed.is_ready() && !state.has_exited(task))?;
-        Some(format!("waiting for task {} to become ready", unready.id))
+        unsteady(state, state.tasks_on(name).filter(|task| state.is_daemon_task(task)), now_ms)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::membership::{Members, MembershipChange};
-    use crate::testing::{cluster, run};
-
-    /// Three machines with a node and a scheduler each, in a maintenance that begins with the first.
-    fn started() -> State {
-        let (mut state, address) = (cluster(3), |id: u8| ([10, 77, 0, id], 7000).into());
-        let mut members = Members::founded_by(1, address(1), 0);
-        for id in [2, 3] {
-            members = members
-                .with(&MembershipChange::Add { id: id.into(), address: address(id), nonce: 0 })
-                .unwrap();
-            members = members.with(&MembershipChange::Promote { id: id.into() }).unwrap();
-        }
-        state.set_members(members);
-        let timeout = Duration::from_secs(60);
-        let spec = MaintenanceSpec {
-            command: None,
-            reboot: true,
-            step_timeout: timeout,
-            connections_timeout: timeout,
-            cut_connections: false,
-            allow_outage: false,
-        };
-        let nodes = state.nodes().keys().cloned().collect();
-        run(&mut state, Op::Maintain(MaintenanceChange::Start { spec, nodes })).unwrap();
-        state
+/// Returns what a machine's turn has weakened, so that the next must wait.
+fn degraded(state: &State, running: &Maintenance, now_ms: u64) -> Option<String> {
+    let is_rebuilding = |group: &VolumeGroup<'_>| {
+        let volume = group.first();
+        volume.retired_replica.is_some() && state.is_ready(&volume.node)
+    };
+    if let Some(group) = VolumeGroup::all(state).find(is_rebuilding) {
+        return Some(format!("waiting for the new replica of volume {}", group.first().id));
     }
 
-    fn next(state: &State, leader: u64, healthy: &[u64]) -> MaintenanceAction {
-        let seen = Observation {
-            leader,
-            healthy: healthy.iter().copied().collect(),
-            answer: Some(AgentAnswer::Done),
-            ..Default::default()
-        };
-        decide(state, state.maintenance().unwrap(), &seen, state.clock_ms()).unwrap()
-    }
+    unsteady(state, running.drained.iter().filter_map(|id| state.task(id)), now_ms)
+}
 
-    #[test]
-    fn machine_goes_down_only_with_a_quorum_and_another_leader() {
-        let mut state = started();
-        for step in [MaintenanceStep::Waiting, MaintenanceStep::Draining, MaintenanceStep::Connections] {
-            assert_eq!(state.maintenance().unwrap().step, step);
-            assert_eq!(next(&state, 1, &[1, 2, 3]), MaintenanceAction::TransferLeadership(2));
-            let degraded = next(&state, 2, &[1, 2]);
-            let waits = matches!(&degraded, MaintenanceAction::Propose(MaintenanceChange::Note { message, .. }) if message.contains("no quorum"));
-            assert_eq!(waits, step != MaintenanceStep::Draining, "{degraded:?}");
-            let MaintenanceAction::Propose(advance) = next(&state, 2, &[1, 2, 3]) else {
-                panic!("no change")
-            };
-            run(&mut state, Op::Maintain(advance.clone())).unwrap();
-            assert!(
-                run(&mut state, Op::Maintain(advance)).is_err(),
-                "a former leader's change was applied again"
-            );
+/// Names a task that should be serving, and hasn't been for its workload's `minReady`.
+fn unsteady<'a>(state: &State, tasks: impl Iterator<Item = &'a Task>, now_ms: u64) -> Option<String> {
+    let started_ms = state.maintenance()?.started_ms;
+    for task in tasks.filter(|task| {
+        state.is_wanted(&task.id) && !task.paused && task.suspended.is_none() && !state.has_exited(task)
+    }) {
+        let ready_ms = task.observed.last_transition_ms;
+        let min_ready = state.workload(&task.id.workload)?.spec.update.min_ready;
+        let is_new =
+            ready_ms > started_ms && Duration::from_millis(now_ms.saturating_sub(ready_ms)) < min_ready;
+        if is_new || !state.is_task_ready(task) {
+            return Some(format!(
+                "waiting for task {0} to be ready; see `clusterctl describe task {0}`",
+                task.id
+            ));
         }
     }
+    None
 }

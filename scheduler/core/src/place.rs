@@ -10,6 +10,8 @@ mod draining;
 mod migration;
 mod params;
 mod ranking;
+pub(crate) mod replacing;
+pub(crate) mod room;
 mod shortage;
 mod snapshot;
 mod tally;
@@ -17,9 +19,7 @@ pub mod waiting;
 
 pub(crate) use constraints::{Constraints, SoftRuleScore, mebibytes};
 pub(crate) use deadline::TimeSlot;
-pub(crate) use draining::{
-    Departure, departure, has_no_state_to_migrate, time_slots, to_drain, waits_for_budget,
-};
+pub(crate) use draining::{Departure, departure, idle_departure, time_slots, to_drain, waits_for_budget};
 pub use draining::{DrainMethod, DrainPlan, plan_drain};
 pub use migration::{FeasibleMigration, MigrationRequest, can_migrate, check_migration, choose_targets};
 pub(crate) use migration::{TargetSelection, check_migrations, migration_constraints};
@@ -265,6 +265,7 @@ fn check_node_features(needs: &TaskRequirements, node: &Node) -> Result<(), Plac
 /// cordoned. If the node is draining, the task migrates as soon as it runs, unless it is a daemon task.
 fn check_pinned_node(pinned: &PinnedNode, node: &Node) -> Result<(), PlacementBlocker> {
     match (pinned.node == node.name, node.liveness, pinned.volume.clone()) {
+        (true, Liveness::Ready, Some(_)) if node.outage.is_some() => Err(PlacementBlocker::Maintenance),
         (true, Liveness::Ready, _) => Ok(()),
         (true, Liveness::Lost, Some(volume)) => {
             Err(PlacementBlocker::VolumeLost { volume: volume.into(), node: node.name.clone() })
@@ -342,12 +343,12 @@ pub(crate) fn check_capacity(needs: ResourceAmounts, free: ResourceAmounts) -> R
 
 impl VolumeGroup<'_> {
     /// Whether a node meets the placement constraints of the task that owns these volumes, such as labels,
-    /// taints and host paths.
+    /// taints, host paths and size.
     pub(crate) fn suits(&self, node: &Node) -> bool {
         let floating_ip = Ok(self.task().and_then(|task| task.floating_ip));
         self.spec().is_none_or(|spec| {
-            check_node_matches(&TaskRequirements { floating_ip, ..TaskRequirements::of_spec(spec) }, node)
-                .is_ok()
+            let needs = TaskRequirements { floating_ip, ..TaskRequirements::of_spec(spec) };
+            check_node_matches(&needs, node).is_ok() && needs.amounts.fits(node.info.allocatable())
         })
     }
 }

@@ -7,6 +7,7 @@
 mod checkpoints;
 mod deadlines;
 mod drain;
+mod evictions;
 mod jobs;
 mod placement;
 mod queue;
@@ -16,11 +17,12 @@ mod rollout;
 
 pub(crate) use placement::{by_priority, tasks_to_place};
 
-use crate::command::Op;
+use crate::command::{Op, Preemption};
 use crate::disruption_budget::DisruptionBudgets;
 use crate::load::ClusterLoad;
 use crate::migration_group::LimitScope;
 use crate::place::ClusterSnapshot;
+use crate::place::room::Room;
 use crate::state::State;
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use std::collections::{BTreeMap, BTreeSet};
@@ -122,6 +124,29 @@ impl Plan {
         }
     }
 
+    fn push_migration(&mut self, task: &TaskId, target: NodeName, reason: &str) {
+        let op = Op::CreateMigration {
+            tasks: BTreeSet::from([task.clone()]),
+            target: Some(target),
+            overrides: Box::default(),
+            reason: reason.into(),
+            chosen: None,
+        };
+        self.push_for(task, op, reason);
+    }
+
+    /// Adds the steps that make room for a task.
+    fn push_room(&mut self, task: &TaskId, Room { node, migrations, victims }: Room) {
+        let reason = format!("capacity: {task} fits on {node} without this task");
+        for (other, target) in migrations {
+            self.push_migration(&other, target, &reason);
+        }
+        if !victims.is_empty() {
+            self.tasks.extend(victims.iter().cloned());
+            self.push(Op::Preempt(Preemption { pending: task.clone(), node, victims }), reason);
+        }
+    }
+
     /// Adds a step for a task, unless the plan already has one for it: the first planning stage to decide
     /// about a task wins.
     fn push_for(&mut self, task: &TaskId, op: Op, reason: impl Into<String>) {
@@ -147,10 +172,18 @@ pub fn plan(state: &State, now_ms: u64, config: &PlannerConfig) -> Plan {
     jobs::plan_runs(state, now_ms, &mut plan);
     replicas::plan_slots(state, &mut plan);
     let mut budgets = DisruptionBudgets::new(state);
-    rollout::plan_updates(state, &mut budgets, now_ms, &mut plan);
-    let mut snapshot = ClusterSnapshot::with_loads(state, &config.loads).with_silent(&config.silent);
-    placement::plan_placements(&mut snapshot, &mut plan);
-    drain::plan_drains(&mut snapshot, &mut budgets, now_ms, config, &mut plan);
+    let mut snapshot =
+        ClusterSnapshot::with_loads(state, &config.loads).with_silent(&config.silent).at(now_ms);
+    rollout::plan_updates(snapshot.clone(), &mut budgets, &mut plan);
+    // A task that a drain has preempted must not take its capacity back.
+    if drain::has_preempted(state) {
+        drain::plan_drains(&mut snapshot, &mut budgets, now_ms, config, &mut plan);
+        placement::plan_placements(&mut snapshot, &mut plan);
+    } else {
+        placement::plan_placements(&mut snapshot, &mut plan);
+        drain::plan_drains(&mut snapshot, &mut budgets, now_ms, config, &mut plan);
+    }
+    evictions::plan_evictions(&mut snapshot, &mut budgets, &mut plan);
     // Runs after placement and drains, so that tasks get disk space before volume replicas.
     replication::plan_replication(&mut snapshot, now_ms, config, &mut plan);
     // Runs after drains, so that checkpoints and migrations don't starve each other.

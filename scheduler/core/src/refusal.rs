@@ -360,6 +360,8 @@ pub enum PlacementBlocker {
     /// The node's agent reports too little free disk space.
     #[error("node's disk is nearly full")]
     DiskPressure,
+    #[error("the node is under maintenance; see `clusterctl cluster maintenance`")]
+    Maintenance,
     /// The node lacks a label of the task's node selector.
     #[error("node doesn't have label {label}")]
     Label {

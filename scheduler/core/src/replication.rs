@@ -163,9 +163,11 @@ impl<'a> VolumeGroup<'a> {
     }
 
     /// Whether the volume group has to leave its node, because of a drain or a user's request. A drain
-    /// doesn't move a daemon workload's volumes.
+    /// doesn't move a daemon workload's volumes, nor those whose task is stopped for a maintenance.
     pub fn must_leave(&self) -> bool {
-        let is_drained = self.state.node(&self.first().node).is_some_and(|node| node.draining);
+        let is_parked = |node: &Node| node.outage.is_some() && self.state.is_wanted(&self.first().id.task);
+        let is_drained =
+            self.state.node(&self.first().node).is_some_and(|node| node.draining && !is_parked(node));
         let is_daemon = self.spec().is_some_and(|spec| spec.kind == WorkloadKind::Daemon);
         (is_drained && !is_daemon) || self.destination().is_some()
     }

@@ -162,6 +162,7 @@ fn read_spec(request: &wire::StartMaintenanceRequest) -> Result<MaintenanceSpec,
         connections_timeout: or(request.connections_timeout, DEFAULT_CONNECTIONS_TIMEOUT),
         cut_connections: request.cut_connections,
         allow_outage: request.allow_outage,
+        allow_stop: request.allow_stop,
     })
 }
 
@@ -209,5 +210,6 @@ fn render_step(step: MaintenanceStep) -> wire::MaintenanceStep {
         MaintenanceStep::Command => wire::MaintenanceStep::Command,
         MaintenanceStep::Rebooting => wire::MaintenanceStep::Rebooting,
         MaintenanceStep::Recovering => wire::MaintenanceStep::Recovering,
+        MaintenanceStep::Returning => wire::MaintenanceStep::Returning,
     }
 }

@@ -152,7 +152,7 @@ fn render_fallback(
     let method = match method {
         DrainMethod::PostCopy => wire::DrainMethod::Postcopy,
         DrainMethod::Checkpoint => wire::DrainMethod::Checkpoint,
-        DrainMethod::Restart => wire::DrainMethod::Restart,
+        DrainMethod::Restart | DrainMethod::Stop => wire::DrainMethod::Restart,
         DrainMethod::Late => wire::DrainMethod::Late,
     };
     wire::DrainFallback { task: task.into(), method: method.into(), reason }

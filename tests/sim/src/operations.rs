@@ -15,6 +15,7 @@ use crate::fabric::Host;
 use crate::faults::{Fault, inject};
 use crate::liveness;
 use crate::node::{name, number_of};
+use crate::user::workload;
 use crate::world::World;
 pub(crate) use manifests::DAEMON;
 
@@ -29,8 +30,15 @@ const OUTAGE_MS: u64 = 50_000;
 /// Runs the operations on a cluster that has converged.
 pub fn run(world: &mut World) -> Result<(), InvariantViolation> {
     world.user.counter_only = true;
-    for op in manifests::initial(&mut world.fabric.rng) {
-        request(world, &op);
+    // A request is lost if an election is under way.
+    for _ in 0..SETTLE_TIMEOUT_MS / STEP_MS {
+        if world.latest().is_some_and(|state| state.workload(&workload(DAEMON)).is_some()) {
+            break;
+        }
+        for op in manifests::initial(&mut world.fabric.rng) {
+            request(world, &op);
+        }
+        step(world)?;
     }
     settle(world)?;
 
@@ -74,6 +82,7 @@ fn start_maintenance(world: &mut World) -> Op {
         connections_timeout: Duration::from_secs(10),
         cut_connections: false,
         allow_outage: true,
+        allow_stop: world.fabric.rng.chance(500),
     };
     let nodes = world.latest().map(|state| maintenance::order(state, state.nodes().values().take(4)));
     Op::Maintain(MaintenanceChange::Start { spec, nodes: nodes.unwrap_or_default() })

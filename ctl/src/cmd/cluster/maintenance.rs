@@ -89,6 +89,9 @@ struct StartArgs {
     /// Take a machine down even if the schedulers have no quorum without it
     #[arg(long)]
     allow_outage: bool,
+    /// Stop tasks that can't leave a machine during its turn, within their disruption budgets
+    #[arg(long)]
+    allow_stop: bool,
     /// Show the plan without making changes
     #[arg(long)]
     dry_run: bool,
@@ -182,6 +185,7 @@ async fn start(
         connections_timeout: duration(args.connections),
         cut_connections: args.cut_connections,
         allow_outage: args.allow_outage,
+        allow_stop: args.allow_stop,
         request_id: request_id(),
         ..what
     };

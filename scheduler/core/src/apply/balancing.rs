@@ -2,8 +2,7 @@
 
 use super::{stale, tasks};
 use crate::command::Preemption;
-use crate::outcome::OpResult;
-use crate::outcome::Reply;
+use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::{State, has_stopped};
 use dray_model::balancer::{BalancerMode, BalancerSettings, QuietHours};
@@ -46,8 +45,8 @@ pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> OpResult {
         });
         runs && priority(id) < priority(pending)
     };
-    if !(state.task(pending).is_some_and(|task| state.is_waiting(task)) && victims.iter().all(is_preemptible))
-    {
+    let needs_room = |task| state.is_waiting(task) || state.node_of(task).is_some_and(|node| node.draining);
+    if !(state.task(pending).is_some_and(needs_room) && victims.iter().all(is_preemptible)) {
         return Err(stale(format!("{pending} needs capacity on {node}")));
     }
     let mode = state.balancer().mode;

@@ -167,7 +167,7 @@ pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> O
     let destination = Some(to.clone()).filter(|to| *to != group.first().node);
     let refuse = |why: String| Err(Refusal::VolumeUnavailable { id: id.clone(), why });
     if destination.is_some() {
-        if !group.is_idle() {
+        if !group.is_idle() && group.task().is_some_and(|task| task.desired == DesiredState::Run) {
             return refuse(format!(
                 "is in use; run `clusterctl migrate {} --to {to}` to migrate it with its task",
                 id.task

@@ -7,6 +7,7 @@ use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::ids::NodeName;
 use dray_model::maintenance::{Maintenance, MaintenancePhase, MaintenanceSpec, MaintenanceStep};
+use dray_model::node::PlannedOutage;
 use std::collections::BTreeSet;
 
 pub(super) fn change(state: &mut State, change: &MaintenanceChange) -> OpResult {
@@ -93,8 +94,8 @@ fn resume(state: &mut State, open: Maintenance) -> Result<Maintenance, Refusal> 
     let (has_failed, step, attempt) = (open.phase == MaintenancePhase::Failed, open.step, open.attempt);
     let is_drained = |node: &NodeName| state.node(node).is_none_or(|node| node.draining);
     // Somebody has uncordoned the node, so it may have tasks again.
-    let starts_over =
-        open.current().is_some_and(|node| !is_drained(node)) && step != MaintenanceStep::Recovering;
+    let starts_over = open.current().is_some_and(|node| !is_drained(node))
+        && !matches!(step, MaintenanceStep::Recovering | MaintenanceStep::Returning);
     if let Some(node) = open.current().filter(|_| has_failed && step == MaintenanceStep::Draining) {
         let now_ms = state.clock_ms();
         state.edit_node(node, |node| node.draining_since_ms = now_ms);
@@ -111,6 +112,7 @@ fn resume(state: &mut State, open: Maintenance) -> Result<Maintenance, Refusal> 
 /// A node that has only been drained is schedulable again. One that may have been changed waits for its operator.
 fn cancel(state: &mut State, open: Maintenance) -> Maintenance {
     let is_untouched = matches!(open.step, MaintenanceStep::Draining | MaintenanceStep::Connections);
+    end_outage(state, &open);
     if is_untouched {
         release(state, &open);
     }
@@ -124,7 +126,6 @@ fn cancel(state: &mut State, open: Maintenance) -> Maintenance {
 fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, Refusal> {
     let name = running.current().cloned().ok_or_else(|| stale("a node is left".into()))?;
     let Some((step, node)) = running.next_step().zip(state.node(&name).cloned()) else {
-        release(state, &running);
         let note = if running.was_cordoned { "; it stays cordoned, as it was before" } else { "" };
         state.info(&name, "Maintained", format!("the node's maintenance is complete{note}"));
         running.pending.remove(&name);
@@ -140,10 +141,14 @@ fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, R
             let ready = state.tasks_on(&name).filter(|task| task.observed.is_ready());
             running.drained = ready.map(|task| task.id.clone()).collect();
             nodes::drain(state, &name)?;
+            state.edit_node(&name, |node| {
+                node.outage = Some(PlannedOutage { allow_stop: running.spec.allow_stop })
+            });
         }
         MaintenanceStep::Command | MaintenanceStep::Rebooting if !node.draining => {
             return Err(stale(format!("{name} is drained")));
         }
+        MaintenanceStep::Returning => release(state, &running),
         MaintenanceStep::Rebooting => running.boot_id = node.info.boot_id,
         MaintenanceStep::Waiting
         | MaintenanceStep::Connections
@@ -159,9 +164,16 @@ fn begin(state: &State, maintenance: Maintenance, step: MaintenanceStep) -> Main
 }
 
 fn release(state: &mut State, maintenance: &Maintenance) {
+    end_outage(state, maintenance);
     let is_open = |name: &&NodeName| state.node(name).is_some_and(|node| !node.deleting);
     if let Some(node) = maintenance.current().filter(is_open).filter(|_| !maintenance.was_cordoned) {
         let _exists = nodes::uncordon(state, node);
+    }
+}
+
+fn end_outage(state: &mut State, maintenance: &Maintenance) {
+    if let Some(name) = maintenance.current() {
+        state.edit_node(name, |node| node.outage = None);
     }
 }
 

@@ -11,6 +11,7 @@ use crate::refusal::Refusal;
 use crate::replication::VolumeGroup;
 use crate::state::{State, has_stopped};
 use dray_model::ids::{NodeName, TaskId};
+use dray_model::maintenance::Maintenance;
 use dray_model::node::{DrainDeadline, LabelChanges, NodeInfo};
 use dray_model::{Liveness, MigrationPhase, Node, Task, TaskPhase};
 use std::collections::BTreeSet;
@@ -300,8 +301,11 @@ pub(super) fn taint(
     Ok(Reply::Done)
 }
 
-/// Keeps a node that has drained itself cordoned after its next boot.
+/// Keeps a node cordoned after its maintenance, or after the boot for which it has drained itself.
 fn keep_cordoned(state: &mut State, name: &NodeName) {
+    if let Some(open) = state.open_maintenance().filter(|open| open.current() == Some(name)) {
+        state.set_maintenance(Maintenance { was_cordoned: true, ..open.clone() });
+    }
     if let Some(deadline) =
         state.node(name).and_then(|node| node.drain_deadline).filter(|deadline| deadline.ends_at_boot)
     {
@@ -326,6 +330,7 @@ pub(super) fn uncordon(state: &mut State, name: &NodeName) -> OpResult {
             node.cordoned = false;
             node.draining = false;
             node.drain_deadline = None;
+            node.outage = None;
             node.left_by_drain = None;
             node.deleting = false;
         });

@@ -262,7 +262,7 @@ fn commit(state: &mut State, mut migration: Migration) {
     // Write the migration first: that frees the reservation that the task then takes.
     state.put_migration(migration);
     let observed = running(&task, state.clock_ms());
-    state.put_task(Task { node: Some(target), epoch, observed, restore: None, ..task });
+    state.put_task(Task { node: Some(target), epoch, observed, restore: None, nominated_node: None, ..task });
 }
 
 /// The status of a task after migration: running, with its restart count, last exit and readiness preserved.

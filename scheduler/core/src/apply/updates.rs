@@ -3,13 +3,11 @@
 use super::daemons::reassign_slots;
 use super::stale;
 use super::workloads::{check_feasible, editable, unchanged, updated};
-use crate::outcome::OpResult;
-use crate::outcome::Reply;
+use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::ids::WorkloadName;
 use dray_model::spec::{Template, WorkloadSpec};
-use dray_model::task::TaskStatus;
 use dray_model::update::{
     OnFailure, REVISIONS_KEPT, Revision, RevisionOrigin, Rollout, TaskFailure, UpdateOrder,
 };
@@ -36,19 +34,10 @@ pub(super) fn put_revision(state: &mut State, old: &Workload, new: Workload, ori
     }
 }
 
-/// Whether a task is ready or once was. A working task can become unready, for example while its database is
-/// down.
-fn has_been_ready(task: &Task) -> bool {
-    // The start time comes from the node's clock, and the readiness transition time from the scheduler's.
-    const CLOCK_SKEW_MS: u64 = 2000;
-    let TaskStatus { phase, since_ms, last_transition_ms, .. } = task.observed;
-    task.observed.is_ready() || (phase == TaskPhase::Running && last_transition_ms > since_ms + CLOCK_SKEW_MS)
-}
-
 /// The rolling update state for a new revision, or `None` if no task has been ready, so there is nothing to
 /// disrupt. The rollback target is the last revision that worked; a rollback has no rollback target itself.
 fn rollout(state: &State, old: &Workload, origin: RevisionOrigin) -> Option<Rollout> {
-    let works = |task: &Task| task.revision == old.revision && has_been_ready(task);
+    let works = |task: &Task| task.revision == old.revision && task.observed.has_been_ready();
     let from = match (origin, old.rollout) {
         (RevisionOrigin::Rollback { .. }, _) => None,
         (RevisionOrigin::Apply | RevisionOrigin::Restart | RevisionOrigin::Undo { .. }, Some(unfinished)) => {

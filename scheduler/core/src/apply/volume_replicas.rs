@@ -6,8 +6,7 @@
 
 use super::stale;
 use super::volumes::existing_group;
-use crate::outcome::OpResult;
-use crate::outcome::Reply;
+use crate::outcome::{OpResult, Reply};
 use crate::replication::VolumeGroup;
 use crate::state::State;
 use dray_model::assignment::{ReplicaReport, ReplicationOutcome};
@@ -21,8 +20,15 @@ pub(super) fn start(state: &mut State, id: &VolumeId, node: &NodeName) -> OpResu
     if group.replica_node() == Some(node) || group.first().node == *node || !can_hold {
         return Err(stale(format!("volume {id} can be replicated to {node}")));
     }
+    let suits = group.suits(state.require_node(node)?);
     for volume in group.to_vec() {
         retarget(state, volume, node);
+    }
+    if !suits {
+        let message = format!(
+            "the task couldn't start on {node}, so it can't fail over; the replica moves once a suitable node is schedulable"
+        );
+        state.warn(id, "ReplicaMisplaced", message);
     }
     Ok(Reply::Done)
 }

@@ -243,7 +243,7 @@ fn overcommit_warning(state: &State, name: &WorkloadName) -> Option<String> {
     let names: Vec<&str> = overfull.map(|node| node.name.as_str()).collect();
     (!names.is_empty()).then(|| {
         format!(
-            "nodes are now overcommitted: {}; use `clusterctl migrate` to move tasks off them",
+            "nodes are now overcommitted: {}; tasks migrate off them as soon as another node has room",
             names.join(", ")
         )
     })

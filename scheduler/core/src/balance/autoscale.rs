@@ -33,15 +33,17 @@ pub(super) struct Autoscaler {
 impl Autoscaler {
     pub(super) fn plan(&mut self, state: &State, loads: &ClusterLoad, now_ms: u64) -> Vec<Op> {
         let (was_low, mut ops) = (std::mem::take(&mut self.scale_downs), Vec::new());
-        for workload in
-            state.workloads().values().filter(|w| w.spec.replicas > 0 && !w.deleting && w.rollout.is_none())
-        {
+        for workload in state.workloads().values().filter(|w| w.spec.replicas > 0 && !w.deleting) {
             let Some(policy) = &workload.spec.autoscaling else { continue };
             let usage = warm_usage(state, loads, workload, now_ms);
             let present = workload.spec.replicas;
             let is_above = present > policy.max_replicas;
             let mut replicas =
                 policy.clamp(if is_above { present } else { desired_replicas(policy, present, &usage) });
+            // New tasks distort the usage, but surplus tasks may be what an update waits for.
+            if workload.rollout.is_some() {
+                replicas = replicas.min(present);
+            }
             if replicas < present && !is_above {
                 let (since_ms, most) = was_low.get(&workload.name).copied().unwrap_or((now_ms, replicas));
                 replicas = replicas.max(most).min(present);
@@ -72,14 +74,14 @@ impl Autoscaler {
     }
 }
 
-/// Returns the CPU usage, in millicores, of each task that is ready, measured and warmed up.
+/// Returns the CPU usage, in millicores, of each task that has been ready, and is measured and warmed up.
 fn warm_usage(state: &State, loads: &ClusterLoad, workload: &Workload, now_ms: u64) -> Vec<u64> {
     let is_warm = |task: &&Task| {
         let seen = &task.observed;
         let started_ms = seen.last_exit.map_or(0, |exit| exit.at_ms).max(seen.since_ms);
         let warm_ms =
             seen.last_transition_ms.saturating_add(WARM_UP_MS).min(started_ms.saturating_add(STARTUP_MAX_MS));
-        seen.is_ready() && now_ms >= warm_ms
+        seen.has_been_ready() && !seen.paused && now_ms >= warm_ms
     };
     let measured = state.desired_tasks_of(workload).filter(is_warm).filter_map(|task| loads.task(&task.id));
     measured.filter(|task| task.span_ms >= WARM_UP_MS / 2).map(|task| millis(task.demand.cpu[0])).collect()

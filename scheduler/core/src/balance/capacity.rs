@@ -4,11 +4,10 @@
 use super::planner::{Planner, SEARCH_BUDGET};
 use super::rules::evict;
 use crate::command::Preemption;
+use crate::place::room::{DISPLACED_MAX, displaceable, shortfall};
 use crate::place::{Constraints, Horizon};
 use crate::plan::{by_priority, tasks_to_place};
-use crate::refusal::PlacementBlocker;
-use crate::state::{ResourceClaim, has_stopped};
-use dray_model::{DesiredState, Node, Task};
+use dray_model::{Node, Task};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -16,8 +15,6 @@ use std::collections::BTreeSet;
 const PENDING_TASKS_MAX: usize = 16;
 /// Number of candidate nodes tried for one pending task.
 const NODES_TRIED: usize = 8;
-/// Maximum number of tasks migrated or preempted for one pending task.
-const DISPLACED_MAX: usize = 8;
 /// How long a task must be pending before it preempts others. A node may recover or a migration become
 /// possible in the meantime.
 const PREEMPTION_DELAY_MS: u64 = 20_000;
@@ -200,62 +197,23 @@ fn with_preemption<'a>(
     Some(trial)
 }
 
-/// Removes tasks from a node until the pending task fits, then reserves the capacity for it. Each step
-/// removes the smallest task that covers the shortfall, or else the largest task.
+/// Removes tasks from a node until the pending task fits, then reserves the capacity for it.
 fn vacate<'a>(
     planner: &mut Planner<'a>,
     constraints: &Constraints,
     node: &'a Node,
     mut remove: impl FnMut(&mut Planner<'a>, &'a Task) -> bool,
 ) -> bool {
-    let state = planner.state;
     for removed in 0..=DISPLACED_MAX {
         let Err(blocker) = constraints.check(&planner.snapshot, node, Horizon::AfterDepartures) else {
             constraints.reserve(&mut planner.snapshot, &node.name);
             return removed > 0;
         };
-        let Some((missing, frees)) = shortfall(&blocker) else { return false };
-        let is_there = |task: &&Task| {
-            task.desired == DesiredState::Run && !has_stopped(task) && !planner.touched.contains(&task.id)
-        };
-        let is_needed =
-            |task: &&Task| constraints.depends_on_last(&planner.snapshot, &node.name, &task.id.workload);
-        let tasks = state
-            .tasks_on(&node.name)
-            .filter(|task| is_there(task) && !is_needed(task))
-            .map(|task| (task, frees(state.claim(task))));
-        let mut tasks: Vec<_> = tasks.filter(|(_, freed)| *freed > 0).collect();
-        tasks.sort_by_key(|(task, freed)| {
-            (*freed < missing, freed.abs_diff(missing), state.priority_of(task))
-        });
-        if !tasks.into_iter().any(|(task, _)| remove(planner, task)) {
+        let mut tasks = displaceable(&planner.snapshot, constraints, node, &blocker);
+        tasks.retain(|task| !planner.touched.contains(&task.id));
+        if !tasks.into_iter().any(|task| remove(planner, task)) {
             return false;
         }
     }
     false
-}
-
-/// Computes how much of the missing resource a task frees by leaving its node.
-type FreedAmountFn<'o> = Box<dyn Fn(ResourceClaim<'_>) -> u64 + 'o>;
-
-/// Returns how much of a resource a node lacks according to a placement blocker, and a function for how much
-/// of it a leaving task frees. `None` if removing tasks can't clear the blocker.
-#[expect(clippy::wildcard_enum_match_arm, reason = "all other blockers are properties of the node")]
-fn shortfall(blocker: &PlacementBlocker) -> Option<(u64, FreedAmountFn<'_>)> {
-    Some(match blocker {
-        PlacementBlocker::Cpu { needs, free } => {
-            (needs.0 - free.0, Box::new(|claim| claim.amounts.cpu_millis))
-        }
-        PlacementBlocker::Memory { needs, free } => {
-            (needs.0 - free.0, Box::new(|claim| claim.amounts.memory_bytes))
-        }
-        PlacementBlocker::Pids { needs, free } => (needs - free, Box::new(|claim| claim.amounts.pids)),
-        PlacementBlocker::Counted { resource, needs, free } => {
-            (needs - free, Box::new(|claim| claim.counted.get(resource).copied().unwrap_or(0)))
-        }
-        PlacementBlocker::AntiAffinity { workload } => {
-            (1, Box::new(move |claim| (claim.workload == workload).into()))
-        }
-        _ => return None,
-    })
 }

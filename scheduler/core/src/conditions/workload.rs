@@ -5,7 +5,8 @@ mod failure;
 mod tests;
 
 use super::{PROGRESSING, READY, task};
-use crate::place::waiting;
+use crate::place::replacing::replacement;
+use crate::place::{ClusterSnapshot, waiting};
 use crate::state::State;
 use dray_model::schedule::Schedule;
 use dray_model::update::{RevisionOrigin, TaskFailure};
@@ -84,7 +85,17 @@ impl<'a> WorkloadView<'a> {
         let (updated, wanted) = (self.ready_count(), self.wanted());
         let settling =
             if updated == wanted { "; waiting for the last task to stay ready for `minReady`" } else { "" };
-        format!("{updated} of {wanted} updated{settling}{}", self.blocker())
+        format!(
+            "{updated} of {wanted} updated{settling}{}",
+            self.replacement_blocker().unwrap_or_else(|| self.blocker())
+        )
+    }
+
+    fn replacement_blocker(&self) -> Option<String> {
+        let is_old = |task: &&&Task| task.revision != self.workload.revision && task.observed.is_ready();
+        let next = self.tasks.iter().rfind(is_old)?;
+        let why = replacement(&ClusterSnapshot::new(self.state), self.workload, next).err()?;
+        Some(format!("; {} is {why}", next.id))
     }
 
     /// Returns a message suffix that says why one of the tasks isn't ready, or an empty string. At most one

@@ -1,10 +1,14 @@
 //! Drain planning: which tasks leave a node, in which order, and which are blocked.
 
+use super::replacing::{start_constraints, volume_destination};
+use super::room::Room;
 use super::{
-    ClusterSnapshot, Constraints, MigrationRequest, Ranking, TaskRequirements, TimeSlot, check_migration,
-    check_preflight, check_schedulable, checkpointing, deadline, leftovers,
+    ClusterSnapshot, MigrationRequest, Ranking, TaskRequirements, TimeSlot, check_migration,
+    check_node_matches, check_preflight, check_schedulable, checkpointing, deadline, leftovers,
+    migration_constraints,
 };
-use crate::checkpoints::{StartSource, chain};
+use crate::checkpoints::chain;
+use crate::command::Op;
 use crate::disruption_budget::check_disruption_budget;
 use crate::migration_group::drain_retries_exhausted;
 use crate::outcome::BlockedTask;
@@ -37,6 +41,7 @@ pub enum DrainMethod {
     PostCopy,
     Checkpoint,
     Restart,
+    Stop,
     /// Nothing else is allowed, so the task migrates last.
     Late,
 }
@@ -49,6 +54,20 @@ pub(crate) enum Departure {
     Checkpoint(CheckpointName),
     /// By a restart, for this reason.
     Restart(String),
+    /// By stopping until a maintenance has released the node, for this reason.
+    Stop(String),
+    /// By a migration, once other tasks have left the target.
+    MakeRoom(Room),
+}
+
+impl Departure {
+    /// Adds the departure to a projection of the cluster.
+    pub(crate) fn project(&self, snapshot: &mut ClusterSnapshot<'_>, task: &Task, target: &NodeName) {
+        if let Departure::MakeRoom(room) = self {
+            room.project(snapshot);
+        }
+        snapshot.migrate(task, target);
+    }
 }
 
 /// Simulates a whole drain, with the same order and target choices as a real drain.
@@ -79,6 +98,8 @@ pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPl
 fn fallback(slot: &TimeSlot<'_>, departure: Departure) -> Option<(DrainMethod, String)> {
     Some(match departure {
         Departure::Restart(why) => (DrainMethod::Restart, why),
+        Departure::Stop(why) => (DrainMethod::Stop, why),
+        Departure::MakeRoom(_) => return None,
         Departure::Checkpoint(_) => (DrainMethod::Checkpoint, too_slow(slot)),
         Departure::Migrate if slot.is_late => (DrainMethod::Late, too_slow(slot)),
         Departure::Migrate => slot.overrides.mode.map(|_| (DrainMethod::PostCopy, too_slow(slot)))?,
@@ -158,13 +179,13 @@ fn check_leaves(
     snapshot: &mut ClusterSnapshot<'_>,
     slot: &TimeSlot<'_>,
 ) -> Result<Option<Departure>, Refusal> {
-    if has_no_state_to_migrate(snapshot.state(), slot.task) {
+    if idle_departure(snapshot, slot.task).is_some() {
         return Ok(None);
     }
     check_disruption_budget(snapshot.state(), slot.task)?;
     match departure(snapshot, slot) {
         Ok((how, target)) => {
-            snapshot.migrate(slot.task, &target);
+            how.project(snapshot, slot.task, &target);
             Ok(Some(how))
         }
         Err(refusal) if is_transient(snapshot.state(), slot.task, &refusal) => Ok(None),
@@ -177,7 +198,7 @@ fn check_leaves(
 /// # Errors
 /// The reason why the task can't migrate, if it has no other way.
 pub(crate) fn departure(
-    snapshot: &ClusterSnapshot<'_>,
+    snapshot: &mut ClusterSnapshot<'_>,
     slot: &TimeSlot<'_>,
 ) -> Result<(Departure, NodeName), Refusal> {
     let (state, task) = (snapshot.state(), slot.task);
@@ -193,8 +214,34 @@ pub(crate) fn departure(
         }),
         Ok(feasible) => Ok((Departure::Migrate, feasible.target)),
         Err(refusal) if is_transient(state, task, &refusal) => Err(refusal),
-        Err(refusal) => restart(refusal.to_string()).ok_or(refusal),
+        Err(refusal) => {
+            let fallback = restart(refusal.to_string()).or_else(|| stop(state, task, &refusal));
+            let lacks_room = matches!(refusal, Refusal::NoTarget { .. }) && check_preflight(task).is_ok();
+            let room = if lacks_room { make_room(snapshot, task, request) } else { None };
+            room.or(fallback).ok_or(refusal)
+        }
     }
+}
+
+fn make_room(
+    snapshot: &mut ClusterSnapshot<'_>,
+    task: &Task,
+    request: MigrationRequest<'_>,
+) -> Option<(Departure, NodeName)> {
+    let (constraints, ..) = migration_constraints(snapshot, request).ok()?;
+    let room = Room::find(snapshot, task, &constraints)?;
+    let target = room.node.clone();
+    Some((Departure::MakeRoom(room), target))
+}
+
+/// Has a task stop during its node's maintenance, if that is allowed and it can start there again.
+fn stop(state: &State, task: &Task, refusal: &Refusal) -> Option<(Departure, NodeName)> {
+    let node = state.node_of(task).filter(|node| node.is_ready())?;
+    let spec = &state.workload(&task.id.workload)?.spec;
+    let is_allowed = node.outage?.allow_stop || spec.migration.fallback == MigrationFallback::Restart;
+    let can_return = check_node_matches(&TaskRequirements::of_spec(spec), node).is_ok();
+
+    (is_allowed && can_return).then(|| (Departure::Stop(refusal.to_string()), node.name.clone()))
 }
 
 /// Whether a refusal to migrate passes by itself: afterwards the task is gone or can migrate.
@@ -224,8 +271,7 @@ fn restart_target(snapshot: &ClusterSnapshot<'_>, task: &Task) -> Option<NodeNam
     {
         return None;
     }
-    let needs = TaskRequirements::to_start(state, &task.id, spec, &StartSource::Image);
-    let ranking = Ranking::new(snapshot, Constraints::new(snapshot, &task.id.workload, needs));
+    let ranking = Ranking::new(snapshot, start_constraints(snapshot, task, spec));
     ranking.nodes().next().map(|node| node.name.clone())
 }
 
@@ -255,17 +301,21 @@ fn is_being_cleaned_up(state: &State, task: &Task) -> bool {
     leftovers(state, &task.id).iter().any(|(name, _)| open(name))
 }
 
-/// Whether a task can restart on another node without losing state: it has failed or is in restart backoff,
-/// and has no volumes.
-pub(crate) fn has_no_state_to_migrate(state: &State, task: &Task) -> bool {
-    match task.observed.phase {
-        TaskPhase::BackOff | TaskPhase::Failed => state.carried_volumes(&task.id).next().is_none(),
-        TaskPhase::Pending
-        | TaskPhase::Preparing
-        | TaskPhase::Running
-        | TaskPhase::Stopping
-        | TaskPhase::Exited
-        | TaskPhase::Stopped
-        | TaskPhase::Unknown => false,
+/// Returns the command that takes a failed or crash-looping task off a draining node. It has no processes
+/// to migrate, so it is stopped, and its volumes are moved.
+pub(crate) fn idle_departure(snapshot: &ClusterSnapshot<'_>, task: &Task) -> Option<Op> {
+    let state = snapshot.state();
+    if !matches!(task.observed.phase, TaskPhase::BackOff | TaskPhase::Failed) {
+        return None;
     }
+
+    let stop = Op::StopTask { task: task.id.clone() };
+    let Some(volume) = state.carried_volumes(&task.id).next() else { return Some(stop) };
+    // After a failed move, the task has started here again.
+    if volume.replication_error.is_some() {
+        return None;
+    }
+
+    let node = volume_destination(snapshot, task, &state.workload(&task.id.workload)?.spec)?;
+    Some(Op::Batch { steps: vec![stop, Op::MoveVolume { id: volume.id.clone(), node }] })
 }

@@ -119,7 +119,18 @@ pub(crate) fn migration_constraints<'a>(
         precopy: matches!(policy.mode, MigrationMode::PreCopy | MigrationMode::PostCopy),
     };
     restore.source.cpu_features.limit_to(template.cpu_baseline);
-    let needs = TaskRequirements::to_migrate(state, task, template, restore);
+    let mut needs = TaskRequirements::to_migrate(state, task, template, restore);
+
+    // A task may go ahead to a node that only its next revision selects.
+    let next = &state.require_workload(&id.workload)?.spec.template.node_selector;
+    if request
+        .target
+        .and_then(|name| state.node(name))
+        .is_some_and(|node| super::check_selector(next, node).is_ok())
+    {
+        needs.selector.clone_from(next);
+    }
+
     let mut constraints = Constraints::new(snapshot, &id.workload, needs);
     constraints.demand = snapshot.demand(task);
     Ok((constraints, policy, source))

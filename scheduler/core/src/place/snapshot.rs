@@ -6,7 +6,7 @@
 
 use crate::load::{ClusterLoad, Demand, NodeLoad};
 use crate::state::{NodeAllocation, Reservation, ResourceClaim, State, disk};
-use dray_model::ids::{NodeName, WorkloadName};
+use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::resources::ResourceAmounts;
 use dray_model::spec::WorkloadKind;
 use dray_model::{DesiredState, MigrationPhase, Node, Task};
@@ -28,6 +28,11 @@ pub struct ClusterSnapshot<'a> {
     /// record yet.
     pub(super) held: BTreeSet<WorkloadName>,
     has_removed_stopping: bool,
+    /// The tasks that planned steps take off their nodes.
+    removed: BTreeSet<TaskId>,
+    /// How often no room could be made for a task.
+    pub(super) failed_searches: u32,
+    now_ms: u64,
 }
 
 /// Whether a capacity query still counts tasks that are about to leave a node.
@@ -62,6 +67,9 @@ impl<'a> ClusterSnapshot<'a> {
             changed_loads: BTreeMap::new(),
             held: BTreeSet::new(),
             has_removed_stopping: false,
+            removed: BTreeSet::new(),
+            failed_searches: 0,
+            now_ms: state.clock_ms(),
         };
         // The loads may be a few seconds old, so account for migrations started since.
         let later = state
@@ -82,6 +90,21 @@ impl<'a> ClusterSnapshot<'a> {
     #[must_use]
     pub(crate) fn with_silent(self, silent: &'a BTreeSet<NodeName>) -> ClusterSnapshot<'a> {
         ClusterSnapshot { silent: Some(silent), ..self }
+    }
+
+    /// Sets the time, which is otherwise that of the last log entry.
+    #[must_use]
+    pub(crate) fn at(self, now_ms: u64) -> ClusterSnapshot<'a> {
+        ClusterSnapshot { now_ms, ..self }
+    }
+
+    pub(crate) fn now_ms(&self) -> u64 {
+        self.now_ms
+    }
+
+    /// Whether a task is migrating, or a planned step takes it off its node.
+    pub(crate) fn is_leaving(&self, task: &Task) -> bool {
+        task.migration.is_some() || self.removed.contains(&task.id)
     }
 
     /// Returns the cluster state without planned changes.
@@ -108,6 +131,7 @@ impl<'a> ClusterSnapshot<'a> {
     /// cluster.
     pub(crate) fn remove(&mut self, task: &Task) {
         let Some(node) = &task.node else { return };
+        self.removed.insert(task.id.clone());
         self.leaving.entry(node.clone()).or_default().add(self.state.claim(task));
         if let Some(measured) = self.loads.task(&task.id) {
             self.update_load(node, |load| load.without(&measured.demand));

@@ -72,6 +72,9 @@ fn summary_item(blocker: &PlacementBlocker) -> (u8, String) {
             (18, "without a firewall, which `allowFrom` and `egress` require".into())
         }
         PlacementBlocker::DiskPressure => (19, "under disk pressure".into()),
+        PlacementBlocker::Maintenance => {
+            (3, "under maintenance (see `clusterctl cluster maintenance`)".into())
+        }
         PlacementBlocker::Silent => (20, "silent".into()),
         PlacementBlocker::Selector { selector } => (21, format!("not matching `{selector}`")),
         PlacementBlocker::Taint { taint } => (22, format!("with untolerated taint {taint}")),

@@ -29,16 +29,24 @@ impl<'a> PendingReasons<'a> {
         if !self.state.is_waiting(task) {
             return unreachable_reason(self.state, task).unwrap_or_else(|| task.observed.message.clone());
         }
+        self.pending(task).unwrap_or_else(|| task.observed.message.clone())
+    }
+
+    /// Whether a pending task can't be placed now.
+    pub(crate) fn is_stuck(&mut self, task: &'a Task) -> bool {
+        self.pending(task).is_some()
+    }
+
+    fn pending(&mut self, task: &'a Task) -> Option<String> {
         let is_pinned =
             self.state.is_daemon_task(task) || self.state.volumes().of_slot(&task.id).next().is_some();
         let is_common =
             !is_pinned && task.node.is_none() && task.restore.is_none() && task.suspended.is_none();
         let explain = || pending_reason(self.state, task);
-        let why = match is_common {
+        match is_common {
             true => self.common.entry(&task.id.workload).or_insert_with(explain).clone(),
             false => explain(),
-        };
-        why.unwrap_or_else(|| task.observed.message.clone())
+        }
     }
 }
 
@@ -73,6 +81,14 @@ fn unreachable_reason(state: &State, task: &Task) -> Option<String> {
     })
 }
 
+/// Returns the node to which a stopped task's volumes are on their way. The task waits for them.
+pub(crate) fn moving_to<'a>(state: &'a State, task: &Task) -> Option<&'a NodeName> {
+    let group = VolumeGroup::of_slot(state, &task.id).filter(|_| task.restore.is_none())?;
+    let node = state.node(group.destination()?)?;
+    let is_working = state.is_ready(&group.first().node) && group.first().replication_error.is_none();
+    (is_working && group.may_move_to(node)).then_some(&node.name)
+}
+
 /// Returns how many more tasks of a job may start under its `parallelism`. `None` means no limit.
 pub(crate) fn remaining_parallelism(state: &State, workload: &Workload) -> Option<usize> {
     let job = workload.spec.job.as_ref()?;
@@ -99,6 +115,9 @@ pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
         let failover = failover_hint(state, task).unwrap_or_default();
         let (node, volume) = (&pinned.node, volume.unwrap_or_default());
         return Some(format!("waiting for {node}, which is lost{volume}{failover}"));
+    }
+    if let Some(node) = moving_to(state, task) {
+        return Some(format!("waiting for its volumes to move to {node}"));
     }
     let mut snapshot = ClusterSnapshot::new(state);
     let constraints = Constraints::new(&snapshot, &workload.name, needs);

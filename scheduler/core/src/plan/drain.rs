@@ -9,13 +9,13 @@ use crate::command::{CheckpointRequest, Op};
 use crate::disruption_budget::DisruptionBudgets;
 use crate::migration_group::{LimitScope, failed_since};
 use crate::place::{
-    ClusterSnapshot, Departure, DrainPlan, TimeSlot, departure, has_no_state_to_migrate, plan_drain,
-    time_slots,
+    ClusterSnapshot, Departure, DrainPlan, TimeSlot, departure, idle_departure, plan_drain, time_slots,
+    to_drain,
 };
 use crate::refusal::Refusal;
 use crate::state::{DRAIN_REASON_PREFIX, State};
 use dray_model::checkpoint::CheckpointOrigin;
-use dray_model::ids::NodeName;
+use dray_model::ids::{NodeName, TaskId};
 use dray_model::{DesiredState, Liveness, Migration, MigrationPhase, Node, Task};
 use std::collections::BTreeSet;
 
@@ -39,7 +39,7 @@ pub(super) fn plan_drains<'a>(
     let draining = || state.nodes().values().filter(|node| node.draining);
     let mut in_progress: usize = draining().map(|node| outgoing_migrations(state, &node.name)).sum();
     for node in draining() {
-        plan_restarts_elsewhere(state, node, plan);
+        plan_restarts_elsewhere(snapshot, node, plan);
         plan_completion(snapshot, node, plan);
         let fitting = (node.info.capabilities.cpus / CPUS_PER_MIGRATION).max(1);
         let (limit, retry_ms) = match node.drain_deadline {
@@ -62,7 +62,7 @@ pub(super) fn plan_drains<'a>(
                 continue;
             }
             let Ok((how, target)) = confirmed_departure(snapshot, &slot, now_ms) else { continue };
-            if how == Departure::Migrate {
+            if matches!(how, Departure::Migrate | Departure::MakeRoom(_)) {
                 // A task that is late anyway must not slow down the others.
                 if here >= limit || (slot.is_large() && sends_large) || (slot.is_late && here > 0) {
                     continue;
@@ -71,32 +71,33 @@ pub(super) fn plan_drains<'a>(
                     (here + 1, in_progress + 1, sends_large || slot.is_large());
             }
             budgets.take(slot.task);
-            snapshot.migrate(slot.task, &target);
+            how.project(snapshot, slot.task, &target);
             let reason = format!("{DRAIN_REASON_PREFIX}{}", node.name);
-            plan.push_for(&slot.task.id, departure_op(&slot, how, target, &reason), reason);
+            plan_departure(&slot, (how, target), &reason, plan);
         }
     }
 }
 
 /// Like [`departure`], but restarts no task on the word of a periodic preflight check alone, which may be out of date.
 fn confirmed_departure(
-    snapshot: &ClusterSnapshot<'_>,
+    snapshot: &mut ClusterSnapshot<'_>,
     slot: &TimeSlot<'_>,
     now_ms: u64,
 ) -> Result<(Departure, NodeName), Refusal> {
     let has_failed =
-        || failed_since(snapshot.state(), &slot.task.id, now_ms.saturating_sub(CONFIRMED_MS)).is_some();
+        failed_since(snapshot.state(), &slot.task.id, now_ms.saturating_sub(CONFIRMED_MS)).is_some();
     match departure(snapshot, slot)? {
-        (Departure::Restart(_), _) if !slot.is_late && !has_failed() => {
+        (Departure::Restart(_) | Departure::Stop(_), _) if !slot.is_late && !has_failed => {
             departure(snapshot, &TimeSlot { trusts_preflight: false, ..slot.clone() })
         }
         decided => Ok(decided),
     }
 }
 
-fn departure_op(slot: &TimeSlot<'_>, how: Departure, target: NodeName, reason: &str) -> Op {
+fn plan_departure(slot: &TimeSlot<'_>, (how, target): (Departure, NodeName), reason: &str, plan: &mut Plan) {
     let task = slot.task.id.clone();
-    match how {
+    let op = match how {
+        Departure::MakeRoom(room) => return plan.push_room(&task, room),
         Departure::Migrate => Op::CreateMigration {
             tasks: BTreeSet::from([task]),
             target: Some(target),
@@ -112,12 +113,18 @@ fn departure_op(slot: &TimeSlot<'_>, how: Departure, target: NodeName, reason: &
             origin: CheckpointOrigin::Policy,
         }),
         Departure::Restart(why) => {
-            let message = format!("{reason}: restarting on another node, because {why}");
-            let event =
-                Op::RecordEvent { object: format!("task/{task}"), reason: "DrainFallback".into(), message };
-            Op::Batch { steps: vec![event, Op::StopTask { task }] }
+            stop_with_event(task, format!("{reason}: restarting on another node, because {why}"))
         }
-    }
+        Departure::Stop(why) => {
+            stop_with_event(task, format!("{reason}: stopping during the maintenance, because {why}"))
+        }
+    };
+    plan.push_for(&slot.task.id, op, reason);
+}
+
+fn stop_with_event(task: TaskId, message: String) -> Op {
+    let event = Op::RecordEvent { object: format!("task/{task}"), reason: "DrainFallback".into(), message };
+    Op::Batch { steps: vec![event, Op::StopTask { task }] }
 }
 
 /// Restores the tasks that a drain has stopped with a checkpoint, even if the drain has been canceled since.
@@ -169,12 +176,19 @@ fn outgoing_migrations(state: &State, node: &NodeName) -> usize {
 
 /// Stops tasks that have failed or are in restart backoff. They have no state to migrate, and are placed on
 /// another node once stopped.
-fn plan_restarts_elsewhere(state: &State, node: &Node, plan: &mut Plan) {
-    let idle = |task: &&Task| {
-        task.desired == DesiredState::Run && task.migration.is_none() && has_no_state_to_migrate(state, task)
-    };
-    for task in state.tasks_on(&node.name).filter(idle) {
-        let reason = format!("drain of {}; the task isn't running", node.name);
-        plan.push_for(&task.id, Op::StopTask { task: task.id.clone() }, reason);
+fn plan_restarts_elsewhere(snapshot: &ClusterSnapshot<'_>, node: &Node, plan: &mut Plan) {
+    for task in to_drain(snapshot.state(), &node.name) {
+        if task.desired == DesiredState::Run
+            && task.migration.is_none()
+            && let Some(op) = idle_departure(snapshot, task)
+        {
+            plan.push_for(&task.id, op, format!("drain of {}; the task isn't running", node.name));
+        }
     }
+}
+
+/// Whether tasks have been preempted for one that has yet to leave a draining node.
+pub(super) fn has_preempted(state: &State) -> bool {
+    let draining = state.nodes().values().filter(|node| node.draining);
+    draining.flat_map(|node| state.tasks_on(&node.name)).any(|task| task.nominated_node.is_some())
 }

@@ -4,15 +4,21 @@
 use super::Plan;
 use crate::checkpoints::start_source;
 use crate::command::Op;
-use crate::place::waiting::remaining_parallelism;
-use crate::place::{ClusterSnapshot, Constraints, Horizon, Ranking, TaskRequirements};
+use crate::place::replacing::volume_destination;
+use crate::place::room::shortfall;
+use crate::place::waiting::{moving_to, remaining_parallelism};
+use crate::place::{ClusterSnapshot, Constraints, Horizon, PinnedNode, Ranking, TaskRequirements};
+use crate::refusal::PlacementBlocker;
 use crate::state::State;
+use dray_model::ids::NodeName;
 use dray_model::{Task, TaskPhase, Workload};
 use std::cmp::Reverse;
 
 /// Bounds planning time for a workload whose placement rules require ranking all nodes again for each task:
 /// the maximum number of node scores per reconciliation pass. Remaining tasks are placed in the next pass.
 const RANKED_NODES_MAX: usize = 20_000;
+/// How long the balancer gets to free capacity on a volume's node, which is quicker than a copy.
+const VOLUME_MOVE_DELAY_MS: u64 = 15_000;
 
 pub(super) fn plan_placements<'a>(snapshot: &mut ClusterSnapshot<'a>, plan: &mut Plan) {
     for workload in by_priority(snapshot.state()) {
@@ -46,7 +52,9 @@ pub(crate) fn tasks_to_place<'a>(
     let needs = move |task: &Task| {
         TaskRequirements::to_start(state, &task.id, &workload.spec, &start_source(state, task, workload))
     };
-    waiting.filter(|task| task.suspended.is_none()).map(move |task| (task, needs(task)))
+    waiting
+        .filter(|task| task.suspended.is_none() && moving_to(state, task).is_none())
+        .map(move |task| (task, needs(task)))
 }
 
 /// Places a workload's pending tasks, and returns the constraints of the first few that fit on no node.
@@ -64,14 +72,12 @@ fn place_pending<'a>(
         if plan.is_full() || ranked > RANKED_NODES_MAX {
             break;
         }
-        let mut place =
-            |node| plan.push_for(&task.id, Op::Place { task: task.id.clone(), node }, reason(task));
         if task.nominated_node.is_some()
             && let Some((node, when)) =
                 Constraints::new(snapshot, &workload.name, needs.clone()).reserve_nominated(snapshot, task)
         {
             if when == Horizon::Now {
-                place(node.clone());
+                place(task, node.clone(), plan);
             }
             common = None;
             continue;
@@ -85,8 +91,11 @@ fn place_pending<'a>(
             .unwrap_or_else(|| Ranking::new(snapshot, Constraints::new(snapshot, &workload.name, needs)));
         let node = ranking.reserve_best(snapshot);
         let is_stale = node.is_some() && ranking.constraints.has_domains();
+        if node.is_none() {
+            plan_volume_move(snapshot, (workload, task), &ranking.constraints, plan);
+        }
         match node {
-            Some(node) => place(node),
+            Some(node) => place(task, node, plan),
             None if unplaced.len() < UNPLACED_MAX => unplaced.push(ranking.constraints.clone()),
             None => {}
         }
@@ -94,6 +103,35 @@ fn place_pending<'a>(
         common = (is_common && !is_stale).then_some(ranking);
     }
     unplaced
+}
+
+fn place(task: &Task, node: NodeName, plan: &mut Plan) {
+    plan.push_for(&task.id, Op::Place { task: task.id.clone(), node }, reason(task));
+}
+
+/// Moves the volumes of a task that can't start on their node to one where it can.
+fn plan_volume_move(
+    snapshot: &ClusterSnapshot<'_>,
+    (workload, task): (&Workload, &Task),
+    constraints: &Constraints,
+    plan: &mut Plan,
+) {
+    let state = snapshot.state();
+    let Some(PinnedNode { node, volume: Some(id) }) = &constraints.needs.pinned else { return };
+    let Some(node) = state.node(node).filter(|node| node.outage.is_none()) else { return };
+    let Err(blocker) = constraints.check(snapshot, node, Horizon::AfterDepartures) else { return };
+
+    let may_pass = shortfall(&blocker).is_some() || matches!(blocker, PlacementBlocker::Leftover { .. });
+    if may_pass && snapshot.now_ms() < task.observed.last_transition_ms + VOLUME_MOVE_DELAY_MS {
+        return;
+    }
+
+    if let Some(target) = volume_destination(snapshot, task, &workload.spec)
+        && state.volume(id).is_some_and(|volume| volume.destination.as_ref() != Some(&target))
+    {
+        let reason = format!("{} can't start on {}: {blocker}", task.id, node.name);
+        plan.push_for(&task.id, Op::MoveVolume { id: id.clone(), node: target }, reason);
+    }
 }
 
 fn reason(task: &Task) -> String {

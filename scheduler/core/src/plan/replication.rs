@@ -8,7 +8,6 @@ use crate::place::{ClusterSnapshot, Horizon};
 use crate::replication::VolumeGroup;
 use crate::state::State;
 use dray_model::ids::NodeName;
-use dray_model::spec::NodeLossPolicy;
 use dray_model::{Liveness, Node};
 use std::collections::BTreeMap;
 
@@ -98,10 +97,16 @@ impl<'a> ReplicaPlanner<'a, '_> {
                 && !node.draining
                 && group.fits(node)
         };
-        if !target.is_some_and(is_usable)
-            && let Some(node) = self.choose(group, |node| node.is_schedulable() && group.fits(node))
+        // A replica on a node where the task can't start is better than none, until another node is free.
+        let usable = target.filter(|node| is_usable(node));
+        let is_better = |node: &Node| {
+            node.is_schedulable() && group.fits(node) && (usable.is_none() || group.suits(node))
+        };
+        if !usable.is_some_and(|node| group.suits(node))
+            && let Some(node) = self.choose(group, is_better)
         {
             let reason = match target {
+                Some(old) if usable.is_some() => format!("the task couldn't start on {}", old.name),
                 Some(old) => format!("{} is lost, draining or low on disk space", old.name),
                 None => "the volume needs a replica".into(),
             };

@@ -15,7 +15,9 @@
 use super::Plan;
 use crate::command::Op;
 use crate::disruption_budget::DisruptionBudgets;
-use crate::place::waiting::pending_reason;
+use crate::place::ClusterSnapshot;
+use crate::place::replacing::{Replacement, replacement, start_constraints};
+use crate::place::waiting::{PendingReasons, pending_reason};
 use crate::state::State;
 use dray_model::task::TaskStatus;
 use dray_model::update::{Rollout, TaskFailure, UpdatePolicy};
@@ -24,38 +26,83 @@ use humantime::format_duration;
 use std::time::Duration;
 
 pub(super) fn plan_updates<'a>(
-    state: &'a State,
+    mut snapshot: ClusterSnapshot<'a>,
     budgets: &mut DisruptionBudgets<'a>,
-    now_ms: u64,
     plan: &mut Plan,
 ) {
+    let state = snapshot.state();
     let is_updated = |workload: &&Workload| !workload.deleting && !workload.spec.kind.is_job();
     for workload in state.unsettled().filter(is_updated) {
-        plan_update(&Update { state, workload, now_ms }, budgets, plan);
+        let update = Update { state, workload, now_ms: snapshot.now_ms() };
+        match update.next() {
+            UpdateAction::Wait => {}
+            UpdateAction::Replace(tasks) => {
+                for task in tasks {
+                    if let Err(why) = plan_replacement(&mut snapshot, budgets, (workload, task), plan) {
+                        if update.has_stalled() {
+                            plan_failure(workload, failure(task, &why), plan);
+                        }
+                        break;
+                    }
+                }
+            }
+            UpdateAction::Settle => {
+                let op = Op::CompleteUpdate { workload: workload.name.clone(), revision: workload.revision };
+                plan.push(op, "all tasks are ready");
+            }
+            UpdateAction::Fail(failure) => plan_failure(workload, failure, plan),
+        }
     }
 }
 
-fn plan_update<'a>(update: &Update<'a>, budgets: &mut DisruptionBudgets<'a>, plan: &mut Plan) {
-    let (name, revision) = (update.workload.name.clone(), update.workload.revision);
+/// Plans the next step in replacing a task, or returns why it has to keep running.
+fn plan_replacement<'a>(
+    snapshot: &mut ClusterSnapshot<'a>,
+    budgets: &mut DisruptionBudgets<'a>,
+    (workload, task): (&Workload, &'a Task),
+    plan: &mut Plan,
+) -> Result<(), String> {
+    let is_serving = workload.rollout.is_some() && task.observed.phase == TaskPhase::Running;
+    let step = if is_serving { Some(replacement(snapshot, workload, task)?) } else { None };
+
     // Without surge tasks, a disruption budget of 0 would block every replacement, so it is ignored.
-    let may_not = update.workload.spec.max_unavailable == Some(0) && update.workload.surge() == 0;
-    match update.next() {
-        UpdateAction::Wait => {}
-        UpdateAction::Replace(tasks) => {
-            for task in tasks.into_iter().filter(|task| may_not || budgets.take(task)) {
-                let reason = format!("updating to revision {revision}");
-                plan.push_for(&task.id, Op::StopTask { task: task.id.clone() }, reason);
-            }
+    let ignores_budget = workload.spec.max_unavailable == Some(0) && workload.surge() == 0;
+    if !ignores_budget && !budgets.take(task) {
+        return Err("not replaced, because the disruption budget is used up".into());
+    }
+
+    let reason = format!("updating to revision {}", workload.revision);
+    let stop = Op::StopTask { task: task.id.clone() };
+    match step {
+        None => plan.push_for(&task.id, stop, reason),
+        Some(Replacement::Stop(node)) => {
+            snapshot.remove(task);
+            start_constraints(snapshot, task, &workload.spec).reserve(snapshot, &node);
+            plan.push_for(&task.id, stop, reason);
         }
-        UpdateAction::Settle => {
-            plan.push(Op::CompleteUpdate { workload: name, revision }, "all tasks are ready")
+        Some(Replacement::Migrate(target)) => {
+            snapshot.migrate(task, &target);
+            plan.push_migration(&task.id, target, &reason);
         }
-        UpdateAction::Fail(failure) => {
-            let reason = format!("{}: {}", failure.task, failure.reason);
-            plan.failed_updates.insert(name.clone());
-            plan.push(Op::FailUpdate { workload: name, revision, failure: Box::new(failure) }, reason);
+        Some(Replacement::MakeRoom(room)) => {
+            room.project(snapshot);
+            plan.push_room(&task.id, room);
         }
     }
+    Ok(())
+}
+
+fn plan_failure(workload: &Workload, failure: TaskFailure, plan: &mut Plan) {
+    let reason = format!("{}: {}", failure.task, failure.reason);
+    plan.failed_updates.insert(workload.name.clone());
+    plan.push(
+        Op::FailUpdate {
+            workload: workload.name.clone(),
+            revision: workload.revision,
+            failure: Box::new(failure),
+        },
+        reason,
+    );
 }
 
 /// The next action in a rolling update.
@@ -96,12 +143,18 @@ impl<'a> Update<'a> {
             return UpdateAction::Wait;
         }
         let extra = self.workload.surge();
-        let (away, there): (Vec<&Task>, Vec<&Task>) = self
-            .state
-            .desired_tasks_of(self.workload)
-            .rev()
-            .partition(|task| self.is_unavailable_daemon(task));
+        let mut reasons = PendingReasons::new(self.state);
+        let (away, there): (Vec<&Task>, Vec<&Task>) =
+            self.state.desired_tasks_of(self.workload).rev().partition(|task| {
+                self.is_unavailable_daemon(task) || (self.was_pending(task) && reasons.is_stuck(task))
+            });
         let expected = self.workload.wanted() - u32::try_from(away.len()).unwrap_or(0);
+        if expected == 0
+            && let Some(task) = away.first().filter(|task| !self.state.is_daemon_task(task))
+        {
+            return self.deadline_failure(task).map_or(UpdateAction::Wait, UpdateAction::Fail);
+        }
+
         let mut old = Vec::new();
         let (mut progressing, mut steady) = (expected, 0);
         let mut unsteady = None;
@@ -132,6 +185,32 @@ impl<'a> Update<'a> {
         stuck.map_or(next, UpdateAction::Fail)
     }
 
+    /// Whether a task lacks a node for a reason other than this update.
+    fn was_pending(&self, task: &Task) -> bool {
+        let is_outdated =
+            |other: &Task| other.revision != self.workload.revision && !self.state.is_vacant(other);
+        let is_candidate = self.state.is_waiting(task) && !self.is_surge(task) && task.suspended.is_none();
+        is_candidate
+            && match self.workload.rollout {
+                Some(rollout) => {
+                    task.observed.phase != TaskPhase::Stopped
+                        || task.observed.last_transition_ms < rollout.since_ms
+                }
+                None => self.state.tasks_of(&self.workload.name).next().is_some_and(is_outdated),
+            }
+    }
+
+    /// Whether no task of the new revision has started for longer than the progress deadline.
+    fn has_stalled(&self) -> bool {
+        let Some(rollout) = self.workload.rollout else { return false };
+        let UpdatePolicy { progress_deadline, min_ready, .. } = self.policy();
+        let new =
+            self.state.desired_tasks_of(self.workload).filter(|task| task.revision == self.workload.revision);
+        let started_ms = new.map(|task| task.observed.since_ms).fold(rollout.since_ms, u64::max);
+
+        self.elapsed(started_ms) >= progress_deadline.saturating_add(min_ready)
+    }
+
     /// Whether a task is running the new revision and isn't being stopped.
     fn runs_new_revision(&self, task: &Task) -> bool {
         let is_new = task.revision == self.workload.revision && task.desired == DesiredState::Run;
@@ -142,10 +221,7 @@ impl<'a> Update<'a> {
     /// flapping.
     fn flapping_failure(&self, task: &Task) -> Option<TaskFailure> {
         let UpdatePolicy { progress_deadline, min_ready, .. } = self.policy();
-        let new =
-            self.state.desired_tasks_of(self.workload).filter(|task| task.revision == self.workload.revision);
-        let started = new.map(|task| task.observed.since_ms).max()?.max(self.workload.rollout?.since_ms);
-        (self.elapsed(started) >= progress_deadline.saturating_add(min_ready)).then(|| {
+        self.has_stalled().then(|| {
             let (within, min_ready) = (format_duration(progress_deadline), format_duration(min_ready));
             failure(task, &format!("did not stay ready for {min_ready} within the deadline of {within}"))
         })

@@ -63,5 +63,6 @@ fn spec(args: &ScriptArgs<'_>) -> MaintenanceSpec {
         connections_timeout: Duration::from_secs(60),
         cut_connections: args.key("cut").is_some(),
         allow_outage: false,
+        allow_stop: args.key("stop").is_some(),
     }
 }

@@ -1,0 +1,92 @@
+//! Decides whether a task that is stopped could start again, and what has to happen first.
+
+use dray_model::ids::NodeName;
+use dray_model::spec::WorkloadSpec;
+use dray_model::{Task, Workload};
+
+use super::room::Room;
+use super::{
+    ClusterSnapshot, Constraints, Horizon, MigrationRequest, Ranking, TaskRequirements, check_migration,
+    check_preflight,
+};
+use crate::checkpoints::StartSource;
+use crate::replication::VolumeGroup;
+
+/// The next step in replacing a running task.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Replacement {
+    /// The new task fits on this node, or gets there by preemption or with its volumes.
+    Stop(NodeName),
+    /// The task takes its volumes along to where its successor fits.
+    Migrate(NodeName),
+    MakeRoom(Room),
+}
+
+/// Decides how to replace a task with one of its workload's current revision.
+///
+/// # Errors
+/// Why no node could run the new task.
+pub(crate) fn replacement(
+    snapshot: &ClusterSnapshot<'_>,
+    workload: &Workload,
+    task: &Task,
+) -> Result<Replacement, String> {
+    let state = snapshot.state();
+    let mut after = snapshot.clone();
+    after.remove(task);
+
+    let constraints = start_constraints(&after, task, &workload.spec);
+    let mut nodes = state.node_of(task).into_iter().chain(state.nodes().values());
+    if let Some(node) = nodes.find(|node| constraints.check(&after, node, Horizon::AfterDepartures).is_ok()) {
+        return Ok(Replacement::Stop(node.name.clone()));
+    }
+
+    if let Some(target) = volume_destination(&after, task, &workload.spec) {
+        let request = MigrationRequest { target: Some(&target), ..MigrationRequest::new(&task.id) };
+        let can_migrate = check_migration(snapshot, request).is_ok()
+            && check_preflight(task).is_ok()
+            && task.migration_history.backoff_ms(snapshot.now_ms()) == 0;
+        return Ok(if can_migrate { Replacement::Migrate(target) } else { Replacement::Stop(target) });
+    }
+
+    match Room::find(&mut after, task, &constraints) {
+        Some(room) if room.victims.is_empty() => Ok(Replacement::MakeRoom(room)),
+        Some(room) => Ok(Replacement::Stop(room.node)),
+        None => Err(format!(
+            "not replaced, because its successor couldn't start: {}",
+            Ranking::new(&after, constraints).tally()
+        )),
+    }
+}
+
+/// Returns what a node must offer for a task to start from its image.
+pub(crate) fn start_constraints(
+    snapshot: &ClusterSnapshot<'_>,
+    task: &Task,
+    spec: &WorkloadSpec,
+) -> Constraints {
+    let needs = TaskRequirements::to_start(snapshot.state(), &task.id, spec, &StartSource::Image);
+    Constraints::new(snapshot, &task.id.workload, needs)
+}
+
+/// Returns another node on which a task could start if its volumes were there, preferring their replica's.
+pub(crate) fn volume_destination(
+    snapshot: &ClusterSnapshot<'_>,
+    task: &Task,
+    spec: &WorkloadSpec,
+) -> Option<NodeName> {
+    let state = snapshot.state();
+    let group = VolumeGroup::of_slot(state, &task.id).filter(|_| !state.is_daemon_task(task))?;
+    let volume = group.first();
+    if !state.is_ready(&volume.node) || !volume.used {
+        return None;
+    }
+
+    let mut constraints = start_constraints(snapshot, task, spec);
+    constraints.needs.pinned.take()?;
+    let ranking = Ranking::new(snapshot, constraints);
+    let others = ranking.nodes().filter(|node| node.name != volume.node && group.fits(node));
+    let preferred = group.destination().or(group.replica_node());
+
+    Some(others.min_by_key(|node| Some(&node.name) != preferred)?.name.clone())
+}
