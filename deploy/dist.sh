@@ -35,6 +35,7 @@ stage_dray() {
     install -D -s -t "$to/bin" "$built"/dray-{scheduler,node-agent}
     install -D -m 644 -t "$to/lib/systemd/system" deploy/systemd/*.service
     put "$to/lib/modules-load.d/dray.conf" <deploy/systemd/dray-modules.conf
+    put "$to/lib/systemd/networkd.conf.d/60-dray.conf" <deploy/systemd/dray-networkd.conf
     put "$to/lib/sysctl.d/60-dray.conf" <deploy/systemd/dray-sysctl.conf
     install -D -m 644 -t "$to/share/doc/dray" docs/*.md
     install -D -m 644 -t "$to/share/doc/dray/examples" deploy/config/*.toml

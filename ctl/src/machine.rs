@@ -210,7 +210,8 @@ impl Machine {
     }
 
     pub(crate) async fn doctor(&self) -> Result<Vec<Finding>> {
-        let output = self.shell.run_with_files("bash doctor.sh", DOCTOR_FILES).await?;
+        let run_dir = quote(path_in(&self.node, "run_dir", AGENT_RUN_DIR))?;
+        let output = self.shell.run_with_files(&format!("bash doctor.sh {run_dir}"), DOCTOR_FILES).await?;
         let finding =
             |(topic, message): (&str, &str)| Finding { topic: topic.into(), message: message.trim().into() };
         Ok(output.lines().filter_map(|line| line.split_once(':')).map(finding).collect())

@@ -25,7 +25,7 @@ mod ingress;
 mod ip_pool;
 mod migration;
 mod namespace;
-mod node;
+pub(crate) mod node;
 mod secret;
 mod target;
 mod task;

@@ -27,4 +27,8 @@ if command -v ip >/dev/null && command -v perl >/dev/null; then
     check_kernel
     check_limits
 fi
+# The agent lists its failing probes in its run directory.
+if [[ -r ${1-}/failing-probes ]]; then
+    while read -r failure; do problem "$failure"; done <"$1/failing-probes"
+fi
 check_criu

@@ -151,6 +151,19 @@ tests:
               runbook_url: file:///usr/share/doc/dray/alerts.md#draynodediskpressure
   - interval: 1m
     input_series:
+      - { series: 'dray_node_probe_failing{node="a",probe="Disk"}', values: 1x130 }
+      - { series: 'dray_node_probe_failing{node="a",probe="DNS"}', values: 0x130 }
+    alert_rule_test:
+      - { alertname: DrayNodeProbeFailing, eval_time: 0m }
+      - alertname: DrayNodeProbeFailing
+        eval_time: 2h
+        exp_alerts:
+          - exp_labels: { severity: critical, node: a, probe: Disk }
+            exp_annotations:
+              summary: "The Disk probe of node a fails."
+              runbook_url: file:///usr/share/doc/dray/alerts.md#draynodeprobefailing
+  - interval: 1m
+    input_series:
       - { series: 'dray_node_cpu_usage_cores{node="a"}', values: 2x130 }
       - { series: 'dray_node_cpu_capacity_cores{node="a"}', values: 2x130 }
       - { series: 'dray_node_memory_usage_bytes{node="b"}', values: 90x130 }

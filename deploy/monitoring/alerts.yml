@@ -74,6 +74,13 @@ groups:
         annotations:
           summary: "Prometheus can't scrape node {{ $labels.node }}, although it is ready."
           runbook_url: file:///usr/share/doc/dray/alerts.md#draynodenotscraped
+      - alert: DrayNodeProbeFailing
+        expr: max by (node, probe) (last_over_time(dray_node_probe_failing[2m])) == 1
+        for: 3m
+        labels: { severity: critical }
+        annotations:
+          summary: "The {{ $labels.probe }} probe of node {{ $labels.node }} fails."
+          runbook_url: file:///usr/share/doc/dray/alerts.md#draynodeprobefailing
       - alert: DrayNodeDiskPressure
         expr: max by (node) (last_over_time(dray_node_disk_pressure[2m])) == 1
         for: 5m

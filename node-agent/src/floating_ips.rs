@@ -31,7 +31,7 @@ use tokio_util::task::AbortOnDropHandle;
 const ANNOUNCEMENTS: u32 = 5;
 /// Interval between announcements, and between checks of the lease.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-const RETRY_DELAY: Duration = Duration::from_secs(5);
+const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Serves the floating IPs. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -109,6 +109,7 @@ impl FloatingIps {
         assignment.wait_for(|_| self.machine.network().is_ok()).await?;
         let _hook = AbortOnDropHandle::new(tokio::spawn(hook::run(self.clone())));
         let mut veths = self.machine.network()?.watch_veths();
+        let mut repairs = interval(REPAIR_INTERVAL);
         let (mut responders, mut routes) = (BTreeMap::new(), None);
         loop {
             let assigned = assignment.borrow_and_update().clone();
@@ -130,7 +131,7 @@ impl FloatingIps {
                 changed = assignment.changed() => changed.context("the agent's main loop (node actor) has exited")?,
                 _ = known.changed() => {}
                 _ = veths.changed(), if !local.is_empty() => {}
-                () = sleep(RETRY_DELAY), if routes.is_none() => {}
+                _ = repairs.tick() => routes = None,
             }
         }
     }

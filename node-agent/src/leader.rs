@@ -17,6 +17,7 @@ use agent_core::StatusReports;
 use dray_model::VolumeDir;
 use dray_model::assignment::{ImageReport, ReplicationOutcome};
 use dray_model::ids::{CheckpointName, MigrationId};
+use dray_model::node_probe::ProbeFailures;
 use dray_model::usage::UsageHistories;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,6 +40,8 @@ pub(crate) struct ReportSources {
     pub(crate) replicated_volumes: watch::Receiver<BTreeMap<VolumeDir, ReplicationOutcome>>,
     /// Whether the node is under disk pressure. `None` until first measured.
     pub(crate) disk_pressure: watch::Receiver<Option<bool>>,
+    /// The node's failing probes. `None` until all have run.
+    pub(crate) failures: watch::Receiver<Option<ProbeFailures>>,
     /// The shared paths. They are part of the node's registration, so a change ends the session.
     pub(crate) shares: watch::Receiver<Shares>,
     /// Resource usage history of the tasks. For a task that has migrated to this node, the earlier history

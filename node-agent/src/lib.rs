@@ -23,6 +23,7 @@
 //! lifecycle         creates, starts, watches, stops and removes containers
 //! send              migration source: pre-copies, freezes and sends a container; also takes checkpoints
 //! floating_ips      routes floating IPs, and answers ARP for them
+//! conditions        probes the node's disk, network and shared paths
 //! probe             container health checks
 //! usage             measures the tasks' resource usage for the load balancer
 //! checkpoint        the checkpoint file format, and this node's checkpoint store
@@ -49,6 +50,7 @@
 mod catalog;
 pub mod checkpoint;
 mod clock;
+mod conditions;
 mod contact;
 mod deregistration;
 mod dns;
@@ -80,6 +82,7 @@ mod volumes;
 use anyhow::{Context as _, Result};
 use catalog::Catalog;
 use checkpoint::Checkpoints;
+use conditions::NodeConditions;
 use contact::LeaderContact;
 use dray_model::usage::UsageHistories;
 use floating_ips::FloatingIps;
@@ -177,8 +180,6 @@ async fn serve(config: Config) -> Result<()> {
         store: actor.store(),
         deregistration: policy.deregistration.clone(),
     };
-    let endpoint_resolver = endpoints::run_resolver(machine.clone(), node.clone(), catalog.clone());
-    let dns_server = dns::run_server(machine.clone(), node.clone(), catalog.clone());
     let floating_ips = FloatingIps::new(&machine, &node, &contact);
     let probes = probe::run_probes(Prober::new(&machine, &node, &parts.probe_locks), actor.runs());
     let ActionContext { source, target, probe_locks, .. } = parts;
@@ -195,14 +196,16 @@ async fn serve(config: Config) -> Result<()> {
         probe_locks,
         samples,
     };
-    let report_sources = report_sources(&actor, &agent, &transfers, usage);
+    let conditions = NodeConditions::new(&agent.machine, &agent.node);
+    let report_sources = report_sources(&actor, &agent, (&transfers, &conditions), usage);
     // Each future runs for the lifetime of the agent. When one finishes, the others are dropped and the agent
     // exits. Unlike `select!`, this polls only the future that was woken.
     let mut loops = FuturesUnordered::from_iter([
         send::run_preflights(agent.source.clone(), actor.reports()).map(Ok).boxed_local(),
         actor.run().boxed_local(),
-        endpoint_resolver.boxed_local(),
-        dns_server.boxed_local(),
+        endpoints::run_resolver(agent.machine.clone(), agent.node.clone(), catalog.clone()).boxed_local(),
+        conditions.run().boxed_local(),
+        dns::run_server(agent.machine.clone(), agent.node.clone(), catalog.clone()).boxed_local(),
         policy.run(agent.machine.clone(), agent.node.clone()).boxed_local(),
         floating_ips.run(catalog.clone()).boxed_local(),
         catalog.run_persist_loop().map(Ok).boxed_local(),
@@ -233,7 +236,7 @@ fn announce_start(machine: &Machine, node: &NodeHandle) {
 fn report_sources(
     actor: &NodeActor,
     agent: &AgentService,
-    transfers: &Transfers,
+    (transfers, conditions): (&Transfers, &NodeConditions),
     usage: watch::Sender<UsageHistories>,
 ) -> ReportSources {
     ReportSources {
@@ -244,6 +247,7 @@ fn report_sources(
         discarded_volumes: agent.volumes.discarded.subscribe(),
         replicated_volumes: agent.volumes.replicated.subscribe(),
         disk_pressure: agent.volumes.disk_pressure.subscribe(),
+        failures: conditions.failures.subscribe(),
         shares: agent.machine.shares.subscribe(),
         usage,
     }

@@ -49,7 +49,7 @@ use tokio_util::task::TaskTracker;
 pub(crate) struct Lifecycle {
     pub(crate) machine: Machine,
     pub(crate) node: NodeHandle,
-    contact: Arc<LeaderContact>,
+    pub(crate) contact: Arc<LeaderContact>,
     images: Images,
     pub(crate) secrets: Secrets,
     /// The agent's sending side of migrations, which must release a container that it has frozen before the

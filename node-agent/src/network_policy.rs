@@ -28,8 +28,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// How long a starting container waits for the firewall rules to include it.
 const FIREWALL_READY_TIMEOUT: Duration = Duration::from_secs(20);
-/// Interval between checks that the firewall rules are still installed in the kernel.
-const FIREWALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between checks that nobody has changed Dray's interfaces, routing rules and firewall.
+const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the rules of a task that has migrated away may stay. A reload takes 20 ms of CPU time, and a drain would need one per task.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 /// How long a starting task waits to appear in the cluster-wide catalog of tasks. It then waits
@@ -132,6 +132,8 @@ impl PolicyEnforcer {
 
         let mut services = open_services(&machine, &self.catalog);
         let mut applied = AppliedState::default();
+        let mut checks = tokio::time::interval(HOST_CHECK_INTERVAL);
+        checks.reset();
         loop {
             let (assigned, catalog) =
                 (assignment.borrow_and_update().clone(), known.borrow_and_update().clone());
@@ -160,13 +162,7 @@ impl PolicyEnforcer {
                 changed = assignment.changed() => changed.context("the agent's main loop (node actor) has exited")?,
                 _ = known.changed() => {}
                 () = sleep_until(applied.reload_at.unwrap_or_else(Instant::now)), if applied.reload_at.is_some() => {}
-                () = sleep(FIREWALL_CHECK_INTERVAL) => {
-                    let is_guarded = machine.blocking(|machine| Ok(machine.network()?.is_firewall_loaded()?)).await;
-                    if applied.rules.is_some() && !is_guarded.unwrap_or(false) {
-                        tracing::error!("the firewall's nftables tables `dray` were deleted externally; recreating them");
-                        applied.rules = None;
-                    }
-                }
+                _ = checks.tick() => repair_host(&machine, &mut applied).await,
             }
         }
     }
@@ -184,6 +180,22 @@ impl PolicyEnforcer {
         let instances = rules.iter().flat_map(|rules| rules.instances.keys().cloned()).collect();
         self.firewall.send_replace(FirewallStatus { instances, failure });
         rules
+    }
+}
+
+async fn repair_host(machine: &Machine, applied: &mut AppliedState) {
+    if let Ok(network) = machine.network()
+        && let Err(error) = network.repair().await
+    {
+        tracing::error!("failed to repair the node's network: {:#}", anyhow!(error));
+    }
+
+    let is_current = machine.blocking(|machine| Ok(machine.network()?.check_firewall()?)).await;
+    if applied.rules.is_some() && !is_current.unwrap_or(false) {
+        tracing::warn!(
+            "reloading the firewall: its nftables tables `dray` were deleted externally, or `ip_forward` has changed"
+        );
+        applied.rules = None;
     }
 }
 

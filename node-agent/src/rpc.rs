@@ -4,12 +4,15 @@ use crate::machine::Machine;
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
 use dray_model::NodeName;
+use dray_model::assignment::PeerNode;
 use dray_proto::connect::ExpectedPeer;
+use dray_proto::internal::ContactRequest;
 use dray_proto::internal::peer_service_client::PeerServiceClient;
 use dray_proto::tls::Peer;
 use std::fmt::Display;
 use std::io::{self, BufWriter, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -32,6 +35,15 @@ pub(crate) fn peer_client(
 ) -> Result<PeerServiceClient<Channel>> {
     let expected = ExpectedPeer::Exactly(Peer::Node(node.clone()));
     Ok(PeerServiceClient::new(machine.credentials.channel_to(&address.to_string(), expected)?))
+}
+
+/// Asks a peer for how long it has heard from no leader. `None` means that it didn't respond.
+pub(crate) async fn ask_silence(machine: &Machine, name: &NodeName, peer: &PeerNode) -> Option<u64> {
+    const CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
+
+    let mut client = peer_client(machine, name, peer.peer_address).ok()?;
+    let answer = tokio::time::timeout(CONTACT_TIMEOUT, client.contact(ContactRequest {})).await.ok()?.ok()?;
+    Some(answer.into_inner().silence_ms)
 }
 
 /// Converts the status that a server returned to an error with only its message.

@@ -25,6 +25,8 @@ export function nodeStatus(node: Api<"Node">, used?: Api<"UsageSample">): Status
   const tone = loadTone(Math.max(cpu, memory));
   if (node.liveness === "lost") return ["bad", "Lost"];
   if (node.silent) return ["warn", "Silent"];
+  const failing = node.conditions?.find((condition) => condition.reason === "ProbeFailed");
+  if (failing) return ["warn", `${failing.type} failed`];
   if (node.diskPressure) return ["bad", "Disk pressure"];
   if (node.draining) return condition(node.conditions, "Drained")?.status ? ["idle", "Drained"] : ["busy", "Draining"];
   if (tone !== "good") return [tone, tone === "bad" ? "Saturated" : "Contended"];

@@ -6,6 +6,7 @@ use crate::output::enum_name::{self, title};
 use crate::output::table::{pairs, plain};
 use crate::output::text::{age, bytes, cpu_cores, share};
 use dray_api::Object as _;
+use dray_model::node_probe::PROBE_FAILED;
 use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
 use dray_proto::v1::node_service_client::NodeServiceClient;
@@ -111,13 +112,27 @@ impl ApiObject for wire::Node {
             about.counted.iter().map(|(name, offered)| row(name, None, reserved(name), *offered, number)),
         );
         text.push_str(&section("Resources", &plain(&["", "USED", "RESERVED", "CAPACITY", "FREE"], rows)));
+        let failing: Vec<_> =
+            failing_probes(self).map(|one| vec![one.r#type.clone(), one.message.clone()]).collect();
+        if !failing.is_empty() {
+            text.push_str(&section("Failing probes", &plain(&["PROBE", "MESSAGE"], failing)));
+        }
         Ok(text)
     }
+}
+
+/// Returns the conditions of a node whose probes fail.
+pub(crate) fn failing_probes(node: &wire::Node) -> impl Iterator<Item = &wire::Condition> {
+    node.conditions.iter().filter(|condition| condition.reason == PROBE_FAILED)
 }
 
 /// Formats a node's status in kubectl's style, such as `Ready,Cordoned`.
 fn status(node: &wire::Node) -> String {
     let mut status = if node.silent { "Silent".into() } else { title(enum_name::of(node.liveness())) };
+    let failing: Vec<_> = failing_probes(node).map(|one| format!("{}Failed", one.r#type)).collect();
+    if !failing.is_empty() {
+        status = format!("{},{}", status.replace("Ready", "NotReady"), failing.join(","));
+    }
     if node.off {
         status.push_str(",Off");
     }

@@ -1,5 +1,6 @@
 //! Renders the output of `clusterctl cluster status`.
 
+use crate::object::node::failing_probes;
 use crate::object::{Object, is_running};
 use crate::output::escape::printable;
 use crate::output::table::plain;
@@ -145,7 +146,7 @@ pub(crate) fn is_healthy(status: &Cluster, nodes: &[Object]) -> bool {
 }
 
 fn is_ready_node(object: &Object) -> bool {
-    matches!(object, Object::Node(node) if is_ready(node))
+    matches!(object, Object::Node(node) if is_ready(node) && failing_probes(node).next().is_none())
 }
 
 /// Whether a node is neither lost nor missing heartbeats.

@@ -173,6 +173,7 @@ mod tests {
         let spec = spec();
         Link {
             index: 2,
+            has_carrier: true,
             name: spec.name.to_owned(),
             controller: None,
             mtu: spec.mtu,

@@ -9,15 +9,14 @@
 //! reused: a userspace implementation may have created it on a kernel without WireGuard.
 
 use crate::node::{
-    NodeNetwork, NodeNetworkError, WIREGUARD_LINK, WIREGUARD_OVERHEAD_BYTES, set_sysctl, underlay_mtu,
+    NodeNetwork, NodeNetworkError, WIREGUARD_LINK, WIREGUARD_OVERHEAD_BYTES, ensure_wireguard_route,
+    set_sysctl, underlay_mtu,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
 
-use rtnetlink::packet_route::IpProtocol;
-use rtnetlink::packet_route::rule::{RuleAttribute, RulePortRange};
-use rtnetlink::{LinkWireguard, RouteMessageBuilder};
+use rtnetlink::LinkWireguard;
 
 use crate::netlink::{LinkError, Netlink, by_index};
 use crate::netns::NetNsError;
@@ -29,8 +28,6 @@ const WG: &str = "wg";
 const WIREGUARD_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 47, 89);
 /// WireGuard's default UDP port.
 pub const WIREGUARD_PORT: u16 = 51820;
-/// The routing table for traffic that must be encrypted.
-const WIREGUARD_TABLE: u32 = 51820;
 
 /// An error while setting up WireGuard encryption.
 #[derive(Debug, thiserror::Error)]
@@ -72,14 +69,7 @@ pub async fn ensure_encryption(underlay: Ipv4Addr, port: u16) -> Result<String, 
     netlink.add_address(&link, WIREGUARD_ADDRESS.into()).await?;
     let link = link.index;
     netlink.change("set the MTU of", WIREGUARD_LINK, by_index(link).mtu(mtu).up().build()).await?;
-    // Match only locally generated packets: the tunnel's datagrams, not those forwarded for tasks.
-    let selector = vec![
-        RuleAttribute::Iifname("lo".to_owned()),
-        RuleAttribute::IpProtocol(IpProtocol::Udp),
-        RuleAttribute::DestinationPortRange(RulePortRange { start: port, end: port }),
-    ];
-    let route = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(link);
-    netlink.add_policy_route(selector, WIREGUARD_TABLE, route).await?;
+    ensure_wireguard_route(&netlink, port).await?;
     Ok(wg(&["show", WIREGUARD_LINK, "public-key"], "")?.trim().to_owned())
 }
 

@@ -11,6 +11,7 @@ use crate::flows::{PublishedPort, Transport};
 use crate::{flows, tool};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::atomic::Ordering;
 use std::{fs, io};
 
 use crate::netns::NetNsError;
@@ -102,6 +103,7 @@ impl NodeNetwork {
         self.namespace().run(|| {
             let node = rules::Node { spec: self.spec(), is_router: is_router() };
             load("-f", &rules::render(&node, rules))?;
+            self.was_router.store(node.is_router, Ordering::Relaxed);
             relax_conntrack();
             // Enable forwarding only after the rules are loaded, so that all forwarded traffic is filtered.
             if !node.is_router {
@@ -114,26 +116,36 @@ impl NodeNetwork {
 
     /// Lists the floating IPs of other nodes' tasks for which packets from the outside have just arrived here.
     pub fn forwarded_floating_ips(&self) -> Result<Vec<Ipv4Addr>, FirewallError> {
-        self.namespace().run(|| {
-            let listed =
-                tool::run(NFT, &["list", "set", "ip", "dray", "detours"], "").map_err(FirewallError::Run)?;
-            Ok(String::from_utf8_lossy(&listed.stdout)
-                .split_whitespace()
-                .filter_map(|word| word.parse().ok())
-                .collect())
-        })?
+        self.namespace().run(|| list_addresses("detours").map_err(FirewallError::Run))?
     }
 
-    /// Whether Dray's nftables tables still exist. Loading `/etc/nftables.conf` flushes the whole ruleset.
-    pub fn is_firewall_loaded(&self) -> Result<bool, FirewallError> {
+    /// Whether the loaded rules are still there, and right for the machine. Loading `/etc/nftables.conf` flushes
+    /// them, and Docker makes the machine a router. If so, enables forwarding on interfaces that are new.
+    pub fn check_firewall(&self) -> Result<bool, FirewallError> {
         self.namespace().run(|| {
             let listed = tool::run(NFT, &["list", "tables"], "").map_err(FirewallError::Run)?;
-            let tables = String::from_utf8_lossy(&listed.stdout).into_owned();
-            Ok(["table bridge dray", "table ip dray"]
+            let tables = String::from_utf8_lossy(&listed.stdout);
+            let is_loaded = ["table bridge dray", "table ip dray"]
                 .iter()
-                .all(|ours| tables.lines().any(|table| table == *ours)))
+                .all(|ours| tables.lines().any(|table| table == *ours));
+
+            let was_router = self.was_router.load(Ordering::Relaxed);
+            let is_current = is_loaded && is_router() == was_router;
+            if is_current && !was_router {
+                enable_link_forwarding().map_err(FirewallError::Forward)?;
+            }
+            Ok(is_current)
         })?
     }
+}
+
+/// Lists the elements of one of Dray's dynamic sets.
+pub(crate) fn list_addresses(set: &str) -> io::Result<Vec<Ipv4Addr>> {
+    let listed = tool::run(NFT, &["list", "set", "ip", "dray", set], "")?;
+    Ok(String::from_utf8_lossy(&listed.stdout)
+        .split_whitespace()
+        .filter_map(|word| word.parse().ok())
+        .collect())
 }
 
 /// Makes conntrack track a TCP connection for as long as its ends use it. By default, conntrack drops a

@@ -61,7 +61,7 @@ pub async fn machine_addresses() -> Result<Vec<Ipv4Net>, LinkError> {
     Ok(uplinks(&Netlink::open()?).await?.into_iter().map(|(address, _)| address).collect())
 }
 
-async fn uplinks(netlink: &Netlink) -> Result<Vec<(Ipv4Net, Link)>, LinkError> {
+pub(crate) async fn uplinks(netlink: &Netlink) -> Result<Vec<(Ipv4Net, Link)>, LinkError> {
     let mut found = Vec::new();
     for link in netlink.list().await? {
         if link.name != "lo" && !link.name.starts_with("dray") && link.controller.is_none() {

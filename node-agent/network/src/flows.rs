@@ -15,6 +15,7 @@
 //! connection closes.
 
 use crate::service::Service;
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
@@ -149,6 +150,20 @@ impl NodeNetwork {
         } else {
             self.with_conntrack(|table| elsewhere.iter().try_for_each(|flow| table.insert(flow)))
         }
+    }
+
+    /// Adds the routing rules for the gateways' routes again. systemd-networkd deletes rules that it doesn't know.
+    pub(crate) async fn repair_gateway_rules(&self) -> Result<(), LinkError> {
+        for route in self.netlink.route_messages().await? {
+            for attribute in &route.attributes {
+                if let RouteAttribute::Gateway(RouteAddress::Inet(gateway)) = *attribute
+                    && route.attributes.contains(&RouteAttribute::Table(mark_of(gateway)))
+                {
+                    self.ensure_gateway_route(gateway).await?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Adds a policy route that sends packets marked for `gateway`, the node that performs NAT for their

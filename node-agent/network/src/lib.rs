@@ -35,6 +35,7 @@ pub mod netlink;
 pub mod netns;
 pub mod node;
 pub mod packet_buffer;
+pub mod probe;
 pub mod service;
 mod sys;
 mod tool;

@@ -71,6 +71,7 @@ pub struct Link {
     pub mac: Option<Mac>,
     /// Whether the network interface is administratively up.
     pub up: bool,
+    pub has_carrier: bool,
     pub is_bridge: bool,
     /// Free-form interface alias (`IFLA_IFALIAS`).
     pub alias: Option<String>,
@@ -218,6 +219,17 @@ impl Netlink {
     ) -> Result<(), LinkError> {
         let added = self.handle.route().add(route.table_id(table).build()).replace().execute().await;
         added.map_err(LinkError::of("add a route to table", &table.to_string()))?;
+
+        // The kernel would add a second rule with the next free priority.
+        let rules = self.dump(|handle| handle.rule().get(rtnetlink::IpVersion::V4).execute()).await;
+        if rules
+            .map_err(LinkError::of("list", "routing rules"))?
+            .iter()
+            .any(|rule| rule.attributes.contains(&RuleAttribute::Table(table)))
+        {
+            return Ok(());
+        }
+
         let mut rule = self.handle.rule().add().v4().table_id(table).action(RuleAction::ToTable);
         rule.message_mut().attributes.extend(selector);
         let added = ignore_errno(libc::EEXIST, rule.execute().await);
@@ -269,7 +281,12 @@ pub(crate) fn by_index(index: u32) -> LinkMessageBuilder<LinkUnspec> {
 
 fn decode_link(message: LinkMessage) -> Link {
     let up = message.header.flags.contains(LinkFlags::Up);
-    let mut link = Link { index: message.header.index, up, ..Link::default() };
+    let mut link = Link {
+        index: message.header.index,
+        up,
+        has_carrier: message.header.flags.contains(LinkFlags::LowerUp),
+        ..Link::default()
+    };
     for attribute in message.attributes {
         match attribute {
             LinkAttribute::IfName(name) => link.name = name,

@@ -3,6 +3,8 @@
 
 use crate::bridge::{self, BRIDGE, BridgeSpec, PortRole, VOID_BRIDGE};
 use crate::vxlan::{self, TunnelSpec};
+use rtnetlink::packet_route::IpProtocol;
+use rtnetlink::packet_route::rule::{RuleAttribute, RulePortRange};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -12,7 +14,7 @@ use std::{fs, io};
 use tokio::sync::{Mutex, watch};
 
 use ipnet::Ipv4Net;
-use rtnetlink::LinkVeth;
+use rtnetlink::{LinkVeth, RouteMessageBuilder};
 
 use crate::address::Mac;
 use crate::netlink::{Link, LinkError, Netlink};
@@ -60,6 +62,8 @@ pub struct NodeNetwork {
     /// The current overlay MTU in bytes, which every node in the cluster supports.
     pub(crate) mtu: AtomicU32,
     pub(crate) links: NodeLinks,
+    /// Whether the machine was a router when the firewall was last loaded.
+    pub(crate) was_router: AtomicBool,
     /// Packet socket for sending Ethernet frames. Kept open because opening and closing one takes longer than
     /// a send.
     pub(crate) sender: PacketSocket,
@@ -148,6 +152,7 @@ impl NodeNetwork {
             largest_mtu,
             mtu,
             links,
+            was_router: AtomicBool::default(),
             sender,
             relays,
             remote_endpoints,
@@ -155,6 +160,15 @@ impl NodeNetwork {
         };
         network.adopt_forwarding().await?;
         Ok(network)
+    }
+
+    /// Undoes what other programs have done to Dray's interfaces and routing rules.
+    pub async fn repair(&self) -> Result<(), LinkError> {
+        if self.spec.is_encrypted {
+            ensure_wireguard_route(&self.netlink, self.spec.port).await?;
+        }
+        self.repair_gateway_rules().await?;
+        ensure_links(&self.netlink, &self.spec, self.mtu()).await.map(drop)
     }
 
     pub fn spec(&self) -> &NodeSpec {
@@ -291,6 +305,21 @@ async fn ensure_capture_port(
     Ok((port, peer))
 }
 
+/// Routes the VXLAN datagrams to `port` through the WireGuard link.
+pub(crate) async fn ensure_wireguard_route(netlink: &Netlink, port: u16) -> Result<(), LinkError> {
+    let link = netlink.get(WIREGUARD_LINK).await?.index;
+    // Match only locally generated packets: the tunnel's datagrams, not those forwarded for tasks.
+    let selector = vec![
+        RuleAttribute::Iifname("lo".to_owned()),
+        RuleAttribute::IpProtocol(IpProtocol::Udp),
+        RuleAttribute::DestinationPortRange(RulePortRange { start: port, end: port }),
+    ];
+    let route = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(link);
+    netlink.add_policy_route(selector, WIREGUARD_TABLE, route).await
+}
+
+/// The routing table for traffic that must be encrypted.
+const WIREGUARD_TABLE: u32 = 51820;
 /// Name of the WireGuard interface.
 pub(crate) const WIREGUARD_LINK: &str = "dray-wg";
 

@@ -195,6 +195,7 @@ mod tests {
     fn link(alias: Option<&str>) -> Link {
         Link {
             index: 5,
+            has_carrier: true,
             name: host_end_name("redis-0@3"),
             controller: None,
             mtu: 1450,

@@ -98,6 +98,7 @@ mod tests {
         let tunnel = VxlanSettings { vni: 88, port: 4789, local: Some(want.local), learning: false };
         let link = Link {
             index: 7,
+            has_carrier: true,
             name: TUNNEL.to_owned(),
             controller: Some(3),
             mtu: 1450,

@@ -1,6 +1,6 @@
 //! Runs the operator's `floating_ip_hook`, which makes a cloud's API or a BGP daemon follow the node's floating IPs.
 
-use super::{CHECK_INTERVAL, FloatingIps, RETRY_DELAY};
+use super::{CHECK_INTERVAL, FloatingIps, REPAIR_INTERVAL};
 use crate::files::{read_json, write_json};
 use anyhow::{Context as _, Result, ensure};
 use dray_model::ids::InstanceId;
@@ -29,7 +29,7 @@ pub(super) async fn run(ips: FloatingIps) {
     loop {
         if let Err(error) = hook.sync().await {
             ips.node.warn(None, "FloatingIPHookFailed", format!("{error:#}"));
-            sleep(RETRY_DELAY).await;
+            sleep(REPAIR_INTERVAL).await;
         }
         let _ = timeout(CHECK_INTERVAL, assignment.changed()).await;
     }

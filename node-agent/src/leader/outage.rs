@@ -2,20 +2,15 @@
 //! leader.
 
 use super::SessionContext;
-use crate::handle::{NodeHandle, NodeMessage};
-use crate::machine::Machine;
+use crate::handle::NodeMessage;
 use crate::rpc;
 use dray_linux::clock::boot_ms;
-use dray_proto::internal::ContactRequest;
 use futures::future::join_all;
 use std::time::Duration;
-use tokio::time::timeout;
 
 /// Interval between checks of how long the node's lease (its right to run containers) has left.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const EXPIRED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for querying another agent about its last leader contact.
-const CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// While no leader renews the lease, asks the other nodes whether the agent may do so itself.
 pub(crate) async fn extend_leases(SessionContext { machine, node, contact, .. }: SessionContext) {
@@ -28,7 +23,10 @@ pub(crate) async fn extend_leases(SessionContext { machine, node, contact, .. }:
             continue;
         }
 
-        let answers = query_peers(&machine, &node).await;
+        let assignment = node.assignment();
+        let answers =
+            join_all(assignment.peers.iter().map(|(name, peer)| rpc::ask_silence(&machine, name, peer)))
+                .await;
         if lease.is_outage(&answers, boot_ms()) {
             tracing::debug!("extending lease: no node can reach a leader");
             contact.extend(asked_ms);
@@ -37,15 +35,4 @@ pub(crate) async fn extend_leases(SessionContext { machine, node, contact, .. }:
             tokio::time::sleep(EXPIRED_CHECK_INTERVAL).await;
         }
     }
-}
-
-/// Asks each peer for how long it has heard from no leader. `None` means that it didn't respond.
-async fn query_peers(machine: &Machine, node: &NodeHandle) -> Vec<Option<u64>> {
-    let assignment = node.assignment();
-    let asked = assignment.peers.iter().map(|(name, peer)| async move {
-        let mut peer = rpc::peer_client(machine, name, peer.peer_address).ok()?;
-        let answer = timeout(CONTACT_TIMEOUT, peer.contact(ContactRequest {})).await.ok()?.ok()?;
-        Some(answer.into_inner().silence_ms)
-    });
-    join_all(asked).await
 }

@@ -16,6 +16,7 @@ use anyhow::{Context as _, Result, bail};
 use dray_linux::clock::{boot_ms, unix_ms};
 use dray_model::assignment::{Assignment, AssignmentDiff, ImageReport, ReplicaReport, ReplicationOutcome};
 use dray_model::ids::{CheckpointName, MigrationId};
+use dray_model::node_probe::{NodeProbe, ProbeFailures};
 use dray_model::{LogPosition, VolumeDir};
 use dray_proto::convert::{histories_from_wire, report_with_histories};
 use dray_proto::discovery::{DiscoveryError, LeaderDiscovery, LeaderSession};
@@ -57,6 +58,13 @@ pub(crate) async fn run_sessions(agent: SessionContext, update: ReportSources) {
                 let ended =
                     ended.err().unwrap_or_else(|| anyhow::anyhow!("the scheduler closed the session"));
                 tracing::warn!("disconnected from the leader: {ended:#}");
+                drop(session);
+
+                let has_disk = |now: &Option<ProbeFailures>| {
+                    now.as_ref().is_none_or(|now| !now.contains_key(&NodeProbe::Disk))
+                };
+                // The probes run as long as the agent.
+                let _ = update.failures.clone().wait_for(has_disk).await;
             }
             Err(error) => match error.downcast_ref().and_then(DiscoveryError::permanent_refusal) {
                 Some(message) if refusals.insert(message.clone()) => {
@@ -180,6 +188,7 @@ impl Session {
         self.sources.discarded_volumes.mark_changed();
         self.sources.replicated_volumes.mark_changed();
         self.sources.disk_pressure.mark_changed();
+        self.sources.failures.mark_changed();
         let mut usage = self.sources.usage.subscribe();
         let mut has_sent_histories = false;
         usage.mark_changed();
@@ -205,6 +214,7 @@ impl Session {
                 now = changed(&mut self.sources.checkpoints) => self.report_checkpoints(now?).await?,
                 now = changed(&mut self.sources.discarded_volumes) => self.report_volumes(now?).await?,
                 now = changed(&mut self.sources.replicated_volumes) => self.report_replicas(now?).await?,
+                now = changed(&mut self.sources.failures) => self.report_failures(now?).await?,
                 _ = self.sources.shares.changed() => bail!("a shared path was mounted or unmounted"),
                 _ = applied.changed() => self.report_catalog(false).await?,
                 _ = confirmation_requests.changed() => self.report_catalog(true).await?,
@@ -311,6 +321,24 @@ impl Session {
         let migrations = update.migrations.into_values().map(Into::into).collect();
         let checkpoints = update.checkpoints.into_values().map(Into::into).collect();
         self.report(Report { tasks, migrations, checkpoints, ..Report::default() }).await
+    }
+
+    /// A node without a disk can't be relied on to stop or migrate its tasks. So it ends its session once
+    /// it has said why, and they fail over when their leases have expired.
+    async fn report_failures(&self, now: Option<ProbeFailures>) -> Result<()> {
+        let Some(now) = now else { return Ok(()) };
+        let messages = now.iter().map(|(probe, message)| (probe.to_string(), message.clone())).collect();
+        self.report(Report {
+            failures: Some(dray_proto::internal::ProbeFailures { messages }),
+            ..Report::default()
+        })
+        .await?;
+
+        if now.contains_key(&NodeProbe::Disk) {
+            tokio::time::sleep(self.heartbeat).await;
+            bail!("the node's disk has failed");
+        }
+        Ok(())
     }
 
     async fn report_images(&mut self, now: BTreeMap<String, ImageReport>) -> Result<()> {

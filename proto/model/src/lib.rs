@@ -31,6 +31,7 @@ pub mod migration;
 pub mod multi_container;
 pub mod namespace;
 pub mod node;
+pub mod node_probe;
 pub mod object;
 pub mod peer;
 pub mod placement;

@@ -3,6 +3,7 @@
 use crate::cpu::CpuFeatures;
 use crate::ids::{NodeName, TaskId};
 use crate::migration::TrackingEngine;
+use crate::node_probe::{NodeFault, NodeProbe};
 use crate::placement::CountedResources;
 use crate::resources::ResourceAmounts;
 use crate::selector::Labels;
@@ -56,6 +57,12 @@ pub struct Node {
     /// replicas.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub disk_pressure: bool,
+    /// The probes that fail, as the agent reports them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub faults: BTreeMap<NodeProbe, NodeFault>,
+    /// Whether the agent has yet to report its probes after a reboot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unprobed: bool,
     /// The tasks that could not be migrated off the node when the current drain last ran out of migratable
     /// tasks. Written by the leader's planner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -121,6 +128,8 @@ impl Node {
             registered_ms: now_ms,
             silent: false,
             disk_pressure: false,
+            faults: BTreeMap::new(),
+            unprobed: false,
             left_by_drain: None,
             label_overrides: LabelChanges::new(),
             taints: BTreeSet::new(),
@@ -165,7 +174,11 @@ impl Node {
 
     /// Whether new tasks may be placed on the node.
     pub fn is_schedulable(&self) -> bool {
-        self.is_ready() && !self.cordoned && !self.draining && !self.disk_pressure
+        self.is_ready()
+            && !self.cordoned
+            && !self.draining
+            && !self.disk_pressure
+            && !self.faults.contains_key(&NodeProbe::Disk)
     }
 }
 

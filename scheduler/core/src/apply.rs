@@ -74,6 +74,9 @@ pub fn is_redundant(state: &State, op: &Op) -> bool {
     report.migrations.is_empty()
         && report.discarded_volumes.is_empty()
         && report.replicas.is_empty()
+        && report.failures.as_ref().is_none_or(|now| {
+            now.is_empty() && state.node(node).is_some_and(|node| node.faults.is_empty() && !node.unprobed)
+        })
         && disk_pressure.is_none_or(|now| state.node(node).is_some_and(|node| node.disk_pressure == now))
         && tasks.iter().all(|report| report::is_redundant(state, node, report))
         && images.iter().all(|report| images::is_redundant(state, node, report))

@@ -13,6 +13,7 @@ use dray_model::event::EventLevel;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::maintenance::MaintenanceSpec;
 use dray_model::node::{Capabilities, LabelChanges, NodeInfo};
+use dray_model::node_probe::ProbeFailures;
 use dray_model::object::{ObjectDefinition, StatusEntry};
 use dray_model::secret::{PutMode, SealedValues, SecretId};
 use dray_model::spec::{Labels, MigrationOverrides, WorkloadSpec};
@@ -521,6 +522,9 @@ pub struct NodeReport {
     /// Whether the node's disk is nearly full. `None` if unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_pressure: Option<bool>,
+    /// The probes that fail now. `None` means unchanged.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failures: Option<ProbeFailures>,
 }
 
 impl NodeReport {
@@ -537,6 +541,7 @@ impl NodeReport {
             discarded_volumes: Vec::new(),
             replicas: Vec::new(),
             disk_pressure: None,
+            failures: None,
         }
     }
 }

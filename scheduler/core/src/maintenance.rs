@@ -15,7 +15,7 @@ use crate::state::State;
 use dray_model::ids::NodeName;
 use dray_model::maintenance::{MachineCommand, Maintenance, MaintenanceSpec, MaintenanceStep};
 use dray_model::node::PlannedOutage;
-use dray_model::{DesiredState, Node, Task, TaskId};
+use dray_model::{Node, Task, TaskId};
 use humantime::format_duration;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -295,6 +295,10 @@ fn unhealthy(state: &State, node: &Node, seen: &Observation, now_ms: u64) -> Opt
         && state.ready_nodes().any(|other| !other.info.capabilities.criu.is_empty())
     {
         Some(format!("{name} has no working CRIU, so no task can migrate there; see `clusterctl doctor`"))
+    } else if node.unprobed {
+        Some(format!("waiting for the probes of {name}"))
+    } else if let Some((probe, fault)) = state.faults_of(node).next() {
+        Some(format!("the probe `{probe}` fails on {name}: {}", fault.message))
     } else if let Some(path) = node.info.capabilities.unmounted_paths().next() {
         Some(format!("waiting for shared path {path} to be mounted on {name}"))
     } else if let Some(id) = scheduler_on(state, node).filter(|id| !seen.healthy.contains(id)) {

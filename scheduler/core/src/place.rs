@@ -39,6 +39,7 @@ use crate::state::{State, disk, effective_requests};
 use dray_model::floating_ip::FloatingIp;
 use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::node::Capabilities;
+use dray_model::node_probe::NodeProbe;
 use dray_model::placement::{Affinity, CountedResources, TopologySpread};
 use dray_model::resources::{CpuMillis, MemoryBytes, ResourceAmounts};
 use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadSpec};
@@ -150,6 +151,17 @@ impl TaskRequirements {
             pinned,
             floating_ip: floating_ips::choose(state, task, spec),
             ..TaskRequirements::of_spec(spec)
+        }
+    }
+
+    /// Whether the task suffers if a probe fails on its node.
+    pub(crate) fn depends_on(&self, probe: &NodeProbe) -> bool {
+        match probe {
+            NodeProbe::Disk | NodeProbe::Overlay | NodeProbe::Dns | NodeProbe::Forwarding => true,
+            NodeProbe::Link(link) => {
+                matches!(self.floating_ip, Ok(Some(ip)) if ip.network.contains(&link.addr()))
+            }
+            NodeProbe::SharedPath(path) => self.host_paths.contains(path),
         }
     }
 

@@ -6,6 +6,7 @@ use crate::trust::TrustError;
 use dray_model::VolumeId;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::migration::MigrationPhase;
+use dray_model::node_probe::NodeProbe;
 use dray_model::resources::{CpuMillis, MemoryBytes};
 use dray_model::secret::SecretId;
 use dray_model::task::TaskPhase;
@@ -360,6 +361,8 @@ pub enum PlacementBlocker {
     /// The node's agent reports too little free disk space.
     #[error("node's disk is nearly full")]
     DiskPressure,
+    #[error("the node's probe `{probe}` fails; see `clusterctl describe nodes`")]
+    Fault { probe: NodeProbe },
     #[error("the node is under maintenance; see `clusterctl cluster maintenance`")]
     Maintenance,
     /// The node lacks a label of the task's node selector.

@@ -13,6 +13,7 @@ mod devices;
 mod epochs;
 mod etags;
 mod events;
+mod faults;
 mod hosts;
 mod identity;
 mod images;

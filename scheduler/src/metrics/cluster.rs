@@ -1,5 +1,6 @@
 //! The metrics that describe the replicated state, which only the leader exports.
 
+use dray_model::node_probe::NodeProbe;
 use dray_model::spec::WorkloadKind;
 use dray_model::usage::TaskUsage;
 use dray_model::{Task, TaskPhase, namespace};
@@ -19,6 +20,7 @@ const PHASES: [TaskPhase; 9] = {
 /// `usage` has an entry for each node, in order.
 pub(super) fn add(scrape: &mut Scrape, state: &State, usage: Vec<Option<TaskUsage>>, now_ms: u64) {
     add_nodes(scrape, state, usage);
+    add_probes(scrape, state);
     add_workloads(scrape, state, now_ms);
     add_migrations(scrape, state);
     add_volumes(scrape, state, now_ms);
@@ -60,6 +62,15 @@ fn add_nodes(scrape: &mut Scrape, state: &State, usage: Vec<Option<TaskUsage>>) 
         .add("dray_node_memory_usage_bytes", "The working set of all that runs on the node", |(.., used)| {
             used.map(|used| used.working_set_bytes)
         });
+}
+
+fn add_probes(scrape: &mut Scrape, state: &State) {
+    let all = state.nodes().values().flat_map(|node| NodeProbe::CONDITIONS.map(|kind| (node, kind)));
+    scrape.rows(all, |(node, kind)| vec![("node", node.name.to_string()), ("probe", kind.to_string())]).add(
+        "dray_node_probe_failing",
+        "Whether a probe of the node's disk or network fails",
+        |(node, kind)| state.faults_of(node).any(|(probe, _)| probe.condition() == *kind),
+    );
 }
 
 fn add_workloads(scrape: &mut Scrape, state: &State, now_ms: u64) {

@@ -8,6 +8,7 @@ use dray_model::assignment::{
 };
 use dray_model::event::shorten;
 use dray_model::migration::Milestone;
+use dray_model::node_probe::ProbeFailures;
 use dray_model::{NodeName, VolumeDir};
 use dray_proto::convert::ValidationError;
 use dray_proto::internal as wire;
@@ -93,6 +94,9 @@ impl PendingReports {
         self.batch.all_checkpoints |= report.all_checkpoints;
         self.batch.discarded_volumes.extend(discarded);
         self.batch.replicas.extend(replicas);
+        if let Some(failures) = report.failures {
+            self.batch.failures = Some(parse_failures(failures));
+        }
         self.batch.disk_pressure = report.disk_pressure.or(self.batch.disk_pressure);
         Ok(())
     }
@@ -114,6 +118,19 @@ impl PendingReports {
         }
         Some(Op::Report(std::mem::replace(self, PendingReports { warnings, ..empty }).batch))
     }
+}
+
+/// Skips probes that this scheduler doesn't know, and bounds what a node can put into the state.
+fn parse_failures(failures: wire::ProbeFailures) -> ProbeFailures {
+    let mut parsed = ProbeFailures::new();
+    for (mut probe, mut message) in failures.messages.into_iter().take(WARNINGS_MAX) {
+        shorten(&mut probe, MESSAGE_BYTES_MAX);
+        shorten(&mut message, MESSAGE_BYTES_MAX);
+        if let Ok(probe) = probe.try_into() {
+            parsed.insert(probe, message);
+        }
+    }
+    parsed
 }
 
 fn convert_all<W: TryInto<T>, T>(messages: Vec<W>) -> Result<Vec<T>, W::Error> {

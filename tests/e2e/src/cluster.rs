@@ -281,6 +281,21 @@ impl Cluster {
         self.ctl_with_stdin(arguments, b"")
     }
 
+    /// Runs a shell script on a member's machine.
+    pub fn sh(&self, member: &str, script: &str) -> Result<String> {
+        self.ctl(&["local", "exec", member, "--", "sh", "-c", script])
+    }
+
+    /// Repeats a command until its output or its error contains a text, and returns both.
+    pub fn wait_for_output(&self, arguments: &[&str], expected: &str) -> Result<String> {
+        wait::until(expected, 2 * DEFAULT_TIMEOUT, || {
+            let output = self.ctl_output(arguments, b"")?;
+            let text = String::from_utf8([output.stdout, output.stderr].concat())?;
+            ensure!(text.contains(expected), "{text}");
+            Ok(Some(text))
+        })
+    }
+
     /// Like [`Cluster::ctl`], but writes `input` to stdin.
     pub fn ctl_with_stdin(&self, arguments: &[&str], input: &[u8]) -> Result<String> {
         let output = self.ctl_output(arguments, input)?;

@@ -149,6 +149,7 @@ impl ClusterModel {
             discarded_volumes: Vec::new(),
             replicas: Vec::new(),
             disk_pressure: None,
+            failures: None,
         }));
     }
 

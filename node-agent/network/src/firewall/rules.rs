@@ -38,7 +38,26 @@ pub(super) struct Node<'a> {
 pub(super) fn render(node: &Node<'_>, rules: &FirewallRules) -> String {
     let emptied =
         ["bridge", "ip"].map(|family| format!("table {family} dray {{ }}\ndelete table {family} dray\n"));
-    emptied.concat() + &bridge(node, rules) + &filter(node, rules) + &nat(node, rules)
+    emptied.concat() + &bridge(node, rules) + &filter(node, rules) + &nat(node, rules) + &probes(node)
+}
+
+/// Renders the chains that catch the packets of [`crate::probe`] after all other firewalls.
+fn probes(node: &Node<'_>) -> String {
+    let source = node.spec.overlay.network();
+    let chains = ["input", "forward"].map(|hook| {
+        format!(
+            r#"
+    chain probe_{hook} {{
+        type filter hook {hook} priority 1000; policy accept;
+        ip saddr {source} iifname "{BRIDGE}" update @probed {{ ip daddr }} drop
+    }}
+"#
+        )
+    });
+    format!(
+        "table ip dray {{\n    set probed {{ type ipv4_addr; flags dynamic,timeout; timeout 3s; }}{}}}\n",
+        chains.concat()
+    )
 }
 
 /// Returns a task's IP address, followed by its floating IP.
@@ -146,6 +165,12 @@ fn filter(node: &Node<'_>, rules: &FirewallRules) -> String {
     let schedulers = set("schedulers", "ipv4_addr . inet_service", schedulers);
     let (received, forwarded) = (input_chain(node, rules), forward_chain(node, rules));
     let NodeSpec { port, resolver, services, .. } = node.spec;
+    // Holds even while the routing rule is missing.
+    let plain_text = if node.spec.is_encrypted {
+        format!("udp dport {port} oifname != \"{WIREGUARD_LINK}\" drop")
+    } else {
+        String::new()
+    };
     // The kernel limits a dynamic set to 65,535 elements. With an explicit `size`, it would allocate all buckets
     // at once and scan them every second.
     format!(
@@ -178,6 +203,7 @@ table ip dray {{
     # Don't reject DNS queries while the agent restarts, so that clients retry.
     chain said {{
         type filter hook output priority filter; policy accept;
+        {plain_text}
         oifname "{BRIDGE}" icmp type redirect drop
         oifname "{BRIDGE}" ip saddr {resolver} icmp type destination-unreachable drop
     }}
@@ -255,6 +281,7 @@ fn input_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
 
 fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     let port = node.spec.port;
+    let probe = node.spec.overlay.network();
     let others = if node.is_router { "accept" } else { "drop" };
     let [closed_schedulers, closed_nodes] = match rules.allow_node_access {
         true => [""; 2],
@@ -265,6 +292,7 @@ fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     chain forwarded {{
         type filter hook forward priority filter; policy accept;
         iifname != "{BRIDGE}" oifname != "{BRIDGE}" {others}
+        ip saddr {probe} iifname "{BRIDGE}" accept
         # Other nodes would mistake these packets for VXLAN traffic.
         iifname "{BRIDGE}" udp dport {port} drop
         ip daddr @floating goto to_floating

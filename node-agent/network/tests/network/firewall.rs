@@ -299,7 +299,7 @@ async fn foreign_tables_are_kept() {
     lab.nodes[0].apply_firewall(&rules(&lab, &[])).unwrap();
     lab.nodes[0].apply_firewall(&rules(&lab, &[])).unwrap();
     assert_eq!(nft("list tables").lines().count(), 3);
-    assert!(lab.nodes[0].is_firewall_loaded().unwrap());
+    assert!(lab.nodes[0].check_firewall().unwrap());
     nft("flush ruleset");
-    assert!(!lab.nodes[0].is_firewall_loaded().unwrap(), "a flushed ruleset must be detected");
+    assert!(!lab.nodes[0].check_firewall().unwrap(), "a flushed ruleset must be detected");
 }

@@ -13,8 +13,9 @@ use crate::state::{State, has_stopped};
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::maintenance::Maintenance;
 use dray_model::node::{DrainDeadline, LabelChanges, NodeInfo};
+use dray_model::node_probe::{NodeFault, ProbeFailures};
 use dray_model::{Liveness, MigrationPhase, Node, Task, TaskPhase};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Registers a node agent's new session with the leader. The node keeps the tasks it owns; if it was declared
@@ -79,6 +80,7 @@ fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
         ..old.clone()
     };
     node.relabel();
+    node.unprobed |= booted;
     let deadline = node.drain_deadline.take_if(|_| booted);
     if node != old {
         state.put_node(node);
@@ -387,6 +389,33 @@ pub(super) fn drain_within(
         format!("{why}: {} left", humantime::format_duration(Duration::from_secs(within.as_secs()))),
     );
     Ok(Reply::Done)
+}
+
+/// Records which of a node's probes fail, with an event for each change.
+pub(super) fn record_faults(state: &mut State, name: &NodeName, failures: &ProbeFailures) {
+    let Some(before) = state.node(name).map(|node| node.faults.clone()) else { return };
+
+    let mut faults = BTreeMap::new();
+    for (probe, message) in failures {
+        let since_ms = before.get(probe).map(|fault| fault.since_ms);
+        if since_ms.is_none() && state.is_relevant(probe) {
+            state.warn(name, &format!("{}Failed", probe.condition()), message);
+        }
+        faults.insert(
+            probe.clone(),
+            NodeFault { message: message.clone(), since_ms: since_ms.unwrap_or(state.clock_ms()) },
+        );
+    }
+    for probe in before.keys() {
+        if !failures.contains_key(probe) && state.is_relevant(probe) {
+            state.info(name, &format!("{}Recovered", probe.condition()), format!("{probe} works again"));
+        }
+    }
+
+    state.edit_node(name, |node| {
+        node.faults = faults;
+        node.unprobed = false;
+    });
 }
 
 /// Records whether a node's disk is nearly full.

@@ -20,6 +20,9 @@ pub(super) fn apply(state: &mut State, all: &NodeReport) -> OpResult {
     all.discarded_volumes.iter().for_each(|dir| state.volume_discarded(node, dir));
     volume_replicas::apply_reports(state, node, &all.replicas);
     all.disk_pressure.iter().for_each(|now| nodes::record_disk_pressure(state, node, *now));
+    if let Some(failures) = &all.failures {
+        nodes::record_faults(state, node, failures);
+    }
     if all.all_checkpoints {
         checkpoints::forget_unreported(state, node, &all.checkpoints);
     }

@@ -76,6 +76,9 @@ pub fn explain_node(state: &State, loads: &ClusterLoad, node: &Node, now_ms: u64
     for (_, why) in closed.iter().filter(|(applies, _)| *applies) {
         all.push(("Closed", format!("accepts no new tasks: {why}")));
     }
+    all.extend(
+        state.faults_of(node).map(|(probe, fault)| ("Failing", format!("{probe}: {}", fault.message))),
+    );
     for taint in &node.taints {
         all.push(("Taint", format!("accepts only tasks that tolerate {taint}")));
     }

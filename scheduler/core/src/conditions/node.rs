@@ -5,6 +5,7 @@ use crate::outcome::BlockedTask;
 use crate::place::waiting::silent_reason;
 use crate::place::{ClusterSnapshot, DrainPlan, plan_drain};
 use crate::state::State;
+use dray_model::node_probe::{NodeProbe, PROBE_FAILED};
 use dray_model::{Condition, Migration, Node};
 
 pub const DRAINED: &str = "Drained";
@@ -12,16 +13,29 @@ pub const DRAINED: &str = "Drained";
 /// Number of blocked tasks that the message of a failed drain names.
 const BLOCKED_TASKS_NAMED: usize = 5;
 
-/// Returns a node's conditions: `Ready` and `Drained`. For a draining node, this simulates the whole drain.
+/// Returns a node's conditions: `Ready`, `Drained` and those of its probes.
+/// For a draining node, this simulates the whole drain.
 pub fn of_node(state: &State, node: &Node) -> Vec<Condition> {
-    vec![ready(node), drained(state, node)]
+    let probes = NodeProbe::CONDITIONS.map(|kind| probed(state, node, kind));
+    [ready(state, node), drained(state, node)].into_iter().chain(probes).collect()
 }
 
-fn ready(node: &Node) -> Condition {
+fn probed(state: &State, node: &Node, kind: &'static str) -> Condition {
+    match state.faults_of(node).find(|(probe, _)| probe.condition() == kind) {
+        Some((_, fault)) => Condition::unmet(kind, PROBE_FAILED, &fault.message),
+        None if node.is_responsive() => Condition::met(kind, "NoFailure", ""),
+        None => Condition::unmet(kind, "Unknown", ""),
+    }
+}
+
+fn ready(state: &State, node: &Node) -> Condition {
     match (node.is_ready(), node.silent) {
         (false, _) => Condition::unmet(READY, "Lost", "the node is lost"),
         (true, true) => Condition::unmet(READY, "Silent", silent_reason(&node.name)),
-        (true, false) => Condition::met(READY, "Heartbeating", ""),
+        (true, false) => match state.faults_of(node).next() {
+            Some((_, fault)) => Condition::unmet(READY, "Failing", &fault.message),
+            None => Condition::met(READY, "Heartbeating", ""),
+        },
     }
 }
 

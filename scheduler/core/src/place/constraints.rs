@@ -6,6 +6,7 @@ use crate::load::Demand;
 use crate::refusal::PlacementBlocker;
 use crate::state::{Reservation, ResourceClaim};
 use dray_model::ids::{NodeName, WorkloadName};
+use dray_model::node_probe::NodeProbe;
 use dray_model::placement::{Affinity, TopologySpread};
 use dray_model::{MemoryBytes, Node, Task};
 use std::collections::{BTreeMap, BTreeSet};
@@ -164,6 +165,9 @@ impl Constraints {
         node: &Node,
         when: Horizon,
     ) -> Result<(), PlacementBlocker> {
+        if node.is_ready() {
+            self.check_probes(snapshot, node)?;
+        }
         feasible_with(&self.needs, node, snapshot.free(node, when))?;
         if let Some((_, other)) = self.needs.device_clashes.iter().find(|(name, _)| *name == node.name) {
             return Err(PlacementBlocker::DeviceNumbers { task: other.clone() });
@@ -186,6 +190,18 @@ impl Constraints {
             }),
             None => Ok(()),
         }
+    }
+
+    /// No task migrates to a failing node. One starts there only if it has no better place, since it
+    /// may still be of some use.
+    fn check_probes(&self, snapshot: &ClusterSnapshot<'_>, node: &Node) -> Result<(), PlacementBlocker> {
+        for probe in node.faults.keys().filter(|probe| self.needs.depends_on(probe)) {
+            let has_choice = self.needs.pinned.is_none() && snapshot.state().failing_percent(probe) < 100;
+            if has_choice || self.needs.source_node.is_some() || *probe == NodeProbe::Disk {
+                return Err(PlacementBlocker::Fault { probe: probe.clone() });
+            }
+        }
+        Ok(())
     }
 
     /// Checks that the task's current node still meets the task's hard placement rules.

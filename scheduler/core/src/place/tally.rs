@@ -75,6 +75,7 @@ fn summary_item(blocker: &PlacementBlocker) -> (u8, String) {
         PlacementBlocker::Maintenance => {
             (3, "under maintenance (see `clusterctl cluster maintenance`)".into())
         }
+        PlacementBlocker::Fault { probe } => (19, format!("failing the probe `{probe}`")),
         PlacementBlocker::Silent => (20, "silent".into()),
         PlacementBlocker::Selector { selector } => (21, format!("not matching `{selector}`")),
         PlacementBlocker::Taint { taint } => (22, format!("with untolerated taint {taint}")),

@@ -16,7 +16,7 @@ use crate::refusal::Refusal;
 use crate::state::{DRAIN_REASON_PREFIX, State};
 use dray_model::checkpoint::CheckpointOrigin;
 use dray_model::ids::{NodeName, TaskId};
-use dray_model::{DesiredState, Liveness, Migration, MigrationPhase, Node, Task};
+use dray_model::{DesiredState, Liveness, Migration, MigrationPhase, Node};
 use std::collections::BTreeSet;
 
 /// Number of concurrent migrations of a drain with a deadline.
@@ -169,7 +169,7 @@ pub(super) fn plan_removals(state: &State, plan: &mut Plan) {
 }
 
 /// Counts the in-progress migrations off a node.
-fn outgoing_migrations(state: &State, node: &NodeName) -> usize {
+pub(super) fn outgoing_migrations(state: &State, node: &NodeName) -> usize {
     let busy = |m: &&Migration| m.source == *node && m.phase < MigrationPhase::Resumed;
     state.migrations().values().filter(busy).count()
 }

@@ -289,6 +289,7 @@ fn report_op(
         discarded_volumes,
         replicas,
         disk_pressure: None,
+        failures: None,
     })
 }
 

@@ -100,6 +100,7 @@ impl Bench {
     /// undo NAME [REVISION], pause|resume NAME
     /// cordon|uncordon|drain|lose NAME    [session=] [drain NAME within=SECONDS shutdown=yes]
     /// off NODE, expire NODE MILLISECONDS  declares a node off; its leases of up to that length expire [apply NAME lease=]
+    /// faults NODE PROBE...               reports the probes that fail
     /// maintain, tick: see `Bench::maintenance`
     /// migrate TASK,.. [NODE] [mode= timeout= timely=cancel|force], abort MIGRATION WHY
     /// rebalance, balancer, taint, use, measure, round, finish, why: see `Bench::balancing`
@@ -416,7 +417,7 @@ impl Bench {
                 removed: args.at(0) == "lacks",
             }),
             "taken" | "held" | "dropped" | "failed" => checkpoints.push(self.checkpoint_report(args)),
-            "keeps" | "copied" | "replicate" | "stall" | "disk" => {}
+            "keeps" | "copied" | "replicate" | "stall" | "disk" | "faults" => {}
             other => panic!("unknown command: {other}"),
         }
         let all_checkpoints = args.at(0) == "keeps";
@@ -433,6 +434,12 @@ impl Bench {
             discarded_volumes,
             replicas,
             disk_pressure: (args.at(0) == "disk").then(|| args.at(2) == "full"),
+            failures: (args.at(0) == "faults").then(|| {
+                args.positional[2..]
+                    .iter()
+                    .map(|probe| (probe.to_string().try_into().unwrap(), "broken".into()))
+                    .collect()
+            }),
         })
     }
 
@@ -513,6 +520,7 @@ impl Bench {
             discarded_volumes,
             replicas,
             disk_pressure: None,
+            failures: None,
         });
         show::result(&self.apply(None, op))
     }

@@ -85,8 +85,22 @@ fn check_encryption_is_required(cluster: &Cluster) -> Result<()> {
     let result = result
         .and_then(|()| cluster.migrate_and_wait("cli-0", &home))
         .and_then(|_| cluster.migrate_and_wait("cli-0", &other));
-    let answered = result.and_then(|_| is_reachable(cluster));
+    let answered =
+        result.and_then(|_| check_deleted_rule(cluster, &other)).and_then(|()| is_reachable(cluster));
     stop_wireguard_go(second)?;
     ensure!(answered?, "no response after migration");
+    Ok(())
+}
+
+/// systemd-networkd deletes routing rules that it doesn't know.
+fn check_deleted_rule(cluster: &Cluster, node: &str) -> Result<()> {
+    const COUNT_PLAIN_TEXT: &str = "nft 'table ip spy { chain out { type filter hook postrouting priority 500; \
+        oifname eth0 udp dport 4789 counter; }; }'";
+
+    cluster.sh(node, &format!("{COUNT_PLAIN_TEXT} && ip rule delete table 51820"))?;
+    wait::until("the rule to be repaired", WAIT_TIMEOUT, || Ok(is_reachable(cluster)?.then_some(())))?;
+
+    let counter = cluster.sh(node, "nft list table ip spy")?;
+    ensure!(counter.contains("packets 0 "), "{counter}");
     Ok(())
 }

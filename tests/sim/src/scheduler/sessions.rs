@@ -84,6 +84,7 @@ impl Scheduler {
                         discarded_volumes,
                         replicas,
                         disk_pressure: None,
+                        failures: Some(Default::default()),
                     })
                 };
                 self.report((id, node), report, fabric);

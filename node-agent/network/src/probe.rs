@@ -1,0 +1,129 @@
+//! Tests the paths of the tasks' packets with real ones.
+//!
+//! Other firewalls are opaque, so a packet is injected into the bridge as if a task had sent it. The last
+//! chains of the input and forward hooks record its arrival, and drop it.
+
+use std::io;
+use std::net::{Ipv4Addr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use ipnet::Ipv4Net;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
+
+use crate::address::Mac;
+use crate::bridge::BRIDGE;
+use crate::floating::uplinks;
+use crate::netlink::LinkError;
+use crate::node::NodeNetwork;
+use crate::tool;
+
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
+const IP_HEADER_BYTES: usize = 20;
+const ICMP_ECHO_REQUEST: u8 = 8;
+const ICMP_ECHO_REPLY: u8 = 0;
+const DNS_PORT: u16 = 53;
+
+impl NodeNetwork {
+    /// Whether a host on the overlay answers a ping of the full MTU. Blocks for up to a second.
+    pub fn ping(&self, peer: Ipv4Addr) -> io::Result<bool> {
+        let open =
+            || socket_with(AddressFamily::INET, SocketType::RAW, SocketFlags::CLOEXEC, Some(ipproto::ICMP));
+        let socket = UdpSocket::from(self.namespace().run(open).map_err(io::Error::other)??);
+        socket.connect((peer, 0))?;
+        socket.set_read_timeout(Some(PING_TIMEOUT))?;
+
+        let mut request = vec![0; self.mtu() as usize - IP_HEADER_BYTES];
+        request[0] = ICMP_ECHO_REQUEST;
+        set_checksum(&mut request, 2);
+        socket.send(&request)?;
+
+        // The socket also receives the peer's own requests.
+        let sent = Instant::now();
+        let mut packet = [0; IP_HEADER_BYTES + 1];
+        while sent.elapsed() < PING_TIMEOUT && socket.recv(&mut packet).is_ok() {
+            if packet[IP_HEADER_BYTES] == ICMP_ECHO_REPLY {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether this machine has a route to a destination, but drops the tasks' packets to it. Blocks for a
+    /// few milliseconds.
+    pub fn is_blocked(&self, destination: Ipv4Addr) -> io::Result<bool> {
+        self.namespace()
+            .run(|| {
+                if UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?.connect((destination, DNS_PORT)).is_err() {
+                    return Ok(false);
+                }
+
+                self.sender.send(self.links.buffer_peer, &self.probe_frame(destination))?;
+                Ok(!crate::firewall::list_addresses("probed")?.contains(&destination))
+            })
+            .map_err(io::Error::other)?
+    }
+
+    /// Returns how to let the tasks' packets through the machine's other firewall.
+    pub fn firewall_remedy(&self) -> String {
+        let listed = self.namespace().run(|| tool::run("nft", &["list", "chains"], ""));
+        let chains = listed.ok().and_then(Result::ok).map(|output| output.stdout).unwrap_or_default();
+        remedy(&String::from_utf8_lossy(&chains))
+    }
+
+    /// Lists the machine's addresses whose interfaces have a carrier.
+    pub async fn connected_addresses(&self) -> Result<Vec<Ipv4Net>, LinkError> {
+        let connected = uplinks(&self.netlink).await?.into_iter().filter(|(_, link)| link.has_carrier);
+        Ok(connected.map(|(address, _)| address).collect())
+    }
+
+    /// Builds an empty UDP datagram (RFC 768, RFC 791) from the overlay's first address, which no task has.
+    fn probe_frame(&self, destination: Ipv4Addr) -> Vec<u8> {
+        const ETHERTYPE_IPV4: [u8; 2] = [8, 0];
+        /// Version, 28 bytes, no fragment, two hops, UDP.
+        const IP_START: [u8; 12] = [0x45, 0, 0, 28, 0, 0, 0, 0, 2, 17, 0, 0];
+
+        let overlay = self.spec().overlay;
+        let mut ip = [&IP_START[..], &overlay.network().octets(), &destination.octets()].concat();
+        set_checksum(&mut ip, 10);
+        let udp = [u16::MAX, DNS_PORT, 8, 0].map(u16::to_be_bytes);
+
+        [
+            &Mac::of(overlay.addr()).0[..],
+            &Mac::of(overlay.network()).0,
+            &ETHERTYPE_IPV4,
+            &ip,
+            udp.as_flattened(),
+        ]
+        .concat()
+    }
+}
+
+fn remedy(chains: &str) -> String {
+    if chains.contains("chain ufw-user-input") {
+        format!(
+            "run `ufw allow in on {BRIDGE} && ufw route allow in on {BRIDGE} && ufw route allow out on {BRIDGE}`"
+        )
+    } else if chains.contains("table inet firewalld") {
+        format!(
+            "run `firewall-cmd --permanent --zone trusted --add-interface {BRIDGE} && firewall-cmd --reload`"
+        )
+    } else if chains.contains("chain DOCKER-USER") {
+        format!(
+            "run `iptables -I DOCKER-USER -i {BRIDGE} -j ACCEPT && iptables -I DOCKER-USER -o {BRIDGE} -j ACCEPT`"
+        )
+    } else {
+        format!(
+            "let its firewall accept input from {BRIDGE}, and forwarding from and to it (docs/network.md)"
+        )
+    }
+}
+
+/// Writes the Internet checksum (RFC 1071) at `offset`. An odd last byte must be zero.
+fn set_checksum(bytes: &mut [u8], offset: usize) {
+    let mut sum = 0_u16;
+    for word in bytes.as_chunks().0 {
+        let (low, carry) = sum.overflowing_add(u16::from_be_bytes(*word));
+        sum = low + u16::from(carry);
+    }
+    bytes[offset..offset + 2].copy_from_slice(&(!sum).to_be_bytes());
+}

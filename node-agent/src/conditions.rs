@@ -1,0 +1,164 @@
+//! Probes what the node's tasks depend on, for the node's conditions ([`dray_model::node_probe`]).
+//!
+//! Each probe has its own loop, so one that hangs delays no other and takes only one thread.
+
+mod network;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use dray_model::node_probe::{NodeProbe, ProbeFailures};
+use futures::future::join_all;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::handle::NodeHandle;
+use crate::machine::{Machine, blocking};
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// A probe must fail this often in a row, which takes longer than the agent's own repairs.
+const FAILURES_MIN: u32 = 4;
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// A busy disk can take many seconds for one write.
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Runs the node's probes, and holds their results. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct NodeConditions {
+    machine: Machine,
+    node: NodeHandle,
+    /// `None` until every probe has had a result.
+    pub(crate) failures: watch::Sender<Option<ProbeFailures>>,
+    results: watch::Sender<BTreeMap<NodeProbe, Option<String>>>,
+}
+
+impl NodeConditions {
+    pub(crate) fn new(machine: &Machine, node: &NodeHandle) -> NodeConditions {
+        NodeConditions {
+            machine: machine.clone(),
+            node: node.clone(),
+            failures: watch::Sender::default(),
+            results: watch::Sender::default(),
+        }
+    }
+
+    /// Runs for the lifetime of the agent.
+    pub(crate) async fn run(self) -> Result<()> {
+        self.node.watch_assignment().wait_for(|_| self.machine.network().is_ok()).await?;
+        join_all(self.probes().into_iter().map(|probe| self.watch(probe))).await;
+        Ok(())
+    }
+
+    fn probes(&self) -> BTreeSet<NodeProbe> {
+        let capabilities = &self.machine.about.capabilities;
+        let mut probes = BTreeSet::from([NodeProbe::Disk, NodeProbe::Overlay]);
+        if capabilities.firewall {
+            probes.extend([NodeProbe::Dns, NodeProbe::Forwarding]);
+        }
+        probes.extend(capabilities.addresses.iter().copied().map(NodeProbe::Link));
+        probes.extend(
+            self.machine.config.shared_paths.iter().map(|shared| NodeProbe::SharedPath(shared.path.clone())),
+        );
+        probes
+    }
+
+    async fn watch(&self, probe: NodeProbe) {
+        let mut failures = 0;
+        loop {
+            let mut check = pin!(self.check(&probe));
+            let result = match timeout(HANG_TIMEOUT, &mut check).await {
+                Ok(result) => result,
+                Err(_) => {
+                    self.record(&probe, Some(format!("{probe} hasn't responded for a minute; see `dmesg`")));
+                    check.await
+                }
+            };
+
+            failures = if result.is_ok() { 0 } else { FAILURES_MIN.min(failures + 1) };
+            if result.is_ok() || failures == FAILURES_MIN {
+                self.record(&probe, result.err().map(|error| format!("{error:#}")));
+                sleep(PROBE_INTERVAL).await;
+            } else {
+                sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn check(&self, probe: &NodeProbe) -> Result<()> {
+        let machine = &self.machine;
+        match probe {
+            NodeProbe::Disk => machine.blocking(|machine| check_disk(&machine.config.data_dir)).await,
+            NodeProbe::Overlay => network::check_overlay(machine, &self.node.assignment()).await,
+            NodeProbe::Dns => machine.blocking(network::check_dns).await,
+            NodeProbe::Forwarding => network::check_forwarding(machine, &self.node.assignment()).await,
+            NodeProbe::Link(address) => network::check_link(machine, *address).await,
+            NodeProbe::SharedPath(path) => {
+                let path = PathBuf::from(path);
+                blocking(move || check_share(&path)).await
+            }
+        }
+    }
+
+    fn record(&self, probe: &NodeProbe, failure: Option<String>) {
+        if self.results.borrow().get(probe) == Some(&failure) {
+            return;
+        }
+        if let Some(message) = &failure {
+            tracing::warn!("node probe `{probe}` fails: {message}");
+        }
+        self.results.send_modify(|results| drop(results.insert(probe.clone(), failure)));
+
+        let results = self.results.borrow();
+        if results.len() == self.probes().len() {
+            let failures = results
+                .iter()
+                .filter_map(|(probe, failure)| Some((probe.clone(), failure.clone()?)))
+                .collect();
+            self.list_for_doctor(&failures);
+            self.failures.send_replace(Some(failures));
+        }
+    }
+
+    /// Leaves out the links, because only the schedulers know which of them matter.
+    fn list_for_doctor(&self, failures: &ProbeFailures) {
+        let listed = failures.iter().filter(|(probe, _)| !matches!(probe, NodeProbe::Link(_)));
+        let lines: String = listed.flat_map(|(_, message)| [message, "\n"]).collect();
+        if let Err(error) = std::fs::write(self.machine.config.run_dir.join("failing-probes"), lines) {
+            tracing::warn!("failed to list the failing probes for `clusterctl doctor`: {error}");
+        }
+    }
+}
+
+fn check_disk(dir: &Path) -> Result<()> {
+    // A full disk is disk pressure, and a lack of descriptors says nothing about the disk.
+    let is_failure = |error: &io::Error| {
+        error.kind() == ErrorKind::ReadOnlyFilesystem
+            || matches!(error.raw_os_error(), Some(libc::EIO | libc::EUCLEAN))
+    };
+    match overwrite(&dir.join("probe")) {
+        Err(error) if is_failure(&error) => Err(anyhow::anyhow!(
+            "failed to write to {}: {error}; see `dmesg`, and repair or replace the disk",
+            dir.display()
+        )),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+/// Writing in place needs no commit of the file system's journal.
+fn overwrite(path: &Path) -> io::Result<()> {
+    let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
+    file.write_all(b"ok\n")?;
+    file.sync_data()
+}
+
+/// Network file systems don't answer statfs(2) from their cache.
+fn check_share(path: &Path) -> Result<()> {
+    rustix::fs::statfs(path)
+        .map(drop)
+        .with_context(|| format!("the share at {} doesn't respond", path.display()))
+}

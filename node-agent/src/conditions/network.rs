@@ -1,0 +1,77 @@
+//! The probes of the node's network.
+
+use std::net::{Ipv4Addr, TcpStream};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use container_network::encryption::WIREGUARD_PORT;
+use dray_model::assignment::Assignment;
+use ipnet::Ipv4Net;
+
+use crate::machine::Machine;
+use crate::rpc::ask_silence;
+
+/// The overlay has failed if this many live peers, or all, don't answer through it.
+const PEERS_MAX: usize = 3;
+/// Stands for the outside if the node has no peers (RFC 5737). No probe leaves the machine.
+const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 77);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// One peer that answers shows that the fault isn't on this node.
+pub(super) async fn check_overlay(machine: &Machine, assignment: &Assignment) -> Result<()> {
+    let mut unreachable = Vec::new();
+    for (name, peer) in &assignment.peers {
+        let address = peer.overlay_ip;
+        if machine.blocking(move |machine| Ok(machine.network()?.ping(address)?)).await.unwrap_or(false) {
+            return Ok(());
+        }
+        if ask_silence(machine, name, peer).await.is_some() {
+            unreachable.push(name.as_str());
+        }
+        if unreachable.len() == PEERS_MAX {
+            break;
+        }
+    }
+
+    let network = machine.network()?;
+    let port = if network.spec().is_encrypted { WIREGUARD_PORT } else { network.spec().port };
+    ensure!(
+        unreachable.is_empty(),
+        "pings of {} bytes to {} get no answer through the overlay: allow UDP port {port} between the machines, and \
+         check that they agree on `encryption`, `[vxlan]` and the MTU",
+        network.mtu(),
+        unreachable.join(", ")
+    );
+    Ok(())
+}
+
+pub(super) fn check_dns(machine: &Machine) -> Result<()> {
+    let resolver = machine.network()?.spec().resolver;
+    check_passes(machine, resolver, "drops its tasks' DNS queries")?;
+
+    let connected = TcpStream::connect_timeout(&(resolver, 53).into(), CONNECT_TIMEOUT);
+    connected.map(drop).with_context(|| format!("nothing serves DNS at {resolver}; see the agent's log"))
+}
+
+pub(super) async fn check_forwarding(machine: &Machine, assignment: &Assignment) -> Result<()> {
+    let destination = assignment.peers.values().next().map_or(OUTSIDE, |peer| peer.underlay_ip);
+    machine
+        .blocking(move |machine| check_passes(machine, destination, "doesn't forward its tasks' packets"))
+        .await
+}
+
+fn check_passes(machine: &Machine, destination: Ipv4Addr, symptom: &str) -> Result<()> {
+    let network = machine.network()?;
+    ensure!(!network.is_blocked(destination)?, "the machine {symptom}: {}", network.firewall_remedy());
+    Ok(())
+}
+
+pub(super) async fn check_link(machine: &Machine, address: Ipv4Net) -> Result<()> {
+    let connected = machine.network()?.connected_addresses().await?;
+    let network = address.trunc();
+    ensure!(
+        connected.iter().any(|own| own.trunc() == network),
+        "the machine's link to {network} is down; see `ip address`"
+    );
+    Ok(())
+}

@@ -1,0 +1,32 @@
+//! Queries about the nodes' failing probes.
+
+use dray_model::Node;
+use dray_model::node_probe::{NodeFault, NodeProbe};
+
+use super::State;
+
+const SAMPLE_NODES: usize = 64;
+
+impl State {
+    /// Returns those faults of a node that can affect a task.
+    pub fn faults_of<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = (&'a NodeProbe, &'a NodeFault)> {
+        node.faults.iter().filter(|(probe, _)| self.is_relevant(probe))
+    }
+
+    /// An agent checks all links of its machine, because it doesn't know the pools.
+    pub(crate) fn is_relevant(&self, probe: &NodeProbe) -> bool {
+        let NodeProbe::Link(link) = probe else { return true };
+        self.ip_pools().any(|(_, pool)| pool.network.contains(&link.addr()))
+    }
+
+    /// Returns on how many percent of the responsive nodes a probe of this kind fails. In a large
+    /// cluster, that is estimated from a sample.
+    pub(crate) fn failing_percent(&self, probe: &NodeProbe) -> usize {
+        let sample: Vec<&Node> =
+            self.nodes().values().filter(|node| node.is_responsive()).take(SAMPLE_NODES).collect();
+        let fails =
+            |node: &&&Node| self.faults_of(node).any(|(other, _)| other.condition() == probe.condition());
+
+        100 * sample.iter().filter(fails).count() / sample.len().max(1)
+    }
+}
