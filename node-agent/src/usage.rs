@@ -178,15 +178,17 @@ fn record(
     histories.record(&usage, machine.about.capacity, unix_ms());
 }
 
-/// Computes the CPU and memory usage of the machine's processes that belong to no task. Zero for a resource
-/// that is set in the agent's `[capacity]` config, because the operator has then reserved the rest of the
-/// machine for those processes.
+/// Computes how much of the node's capacity goes to steal time and to processes outside of tasks. With
+/// `[capacity]`, those have the rest of the machine's CPUs first, and their memory doesn't count.
 fn non_task_usage(machine: &Machine, tasks: TaskUsage, before: &Counters, now: &Counters) -> TaskUsage {
     let (configured, capacity) = (&machine.config.capacity, machine.about.capacity);
     let (idle, all) =
         (now.ticks.0.saturating_sub(before.ticks.0), now.ticks.1.saturating_sub(before.ticks.1));
-    let busy_millis = capacity.cpu_millis * all.saturating_sub(idle) / all.max(1);
-    let cpu_millis = if configured.cpu.is_some() { 0 } else { busy_millis.saturating_sub(tasks.cpu_millis) };
+    let idle_millis = u64::from(machine.about.capabilities.cpus) * 1000 * idle / all.max(1);
+    // No migration between nodes on one kernel would escape its other processes.
+    let is_inescapable = configured.cpu.is_some() && machine.config.shares_kernel();
+    let cpu_millis =
+        if is_inescapable { 0 } else { capacity.cpu_millis.saturating_sub(tasks.cpu_millis + idle_millis) };
     let taken_bytes = capacity.memory_bytes.saturating_sub(now.available_bytes);
     let bytes =
         if configured.memory.is_some() { 0 } else { taken_bytes.saturating_sub(tasks.unreclaimable_bytes) };

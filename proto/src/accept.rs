@@ -43,7 +43,7 @@ pub struct AcceptQueues {
 }
 
 impl Credentials {
-    /// Accepts TLS connections forever, and sends each to the queue for its kind of client.
+    /// Accepts TLS connections until the listener fails, and sends each to the queue for its kind of client.
     pub async fn accept(self, listener: TcpListener, queues: AcceptQueues) {
         self.accept_buffered(listener, queues, 1).await;
     }
@@ -55,6 +55,10 @@ impl Credentials {
                 Ok((tcp, from)) => {
                     let tcp = BufReader::with_capacity(buffer_bytes, tcp);
                     handshakes.spawn(from.ip(), handshake_and_dispatch(tcp, self.clone(), queues.clone()))
+                }
+                // The socket has been destroyed, and will never listen again.
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                    return tracing::error!("the listener has failed: {error}");
                 }
                 Err(error) => {
                     tracing::warn!("failed to accept a connection: {error}");

@@ -81,7 +81,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
         health: HealthReporter::new(),
     };
     services.health.set_service_status("", ServingStatus::NotServing).await;
-    let tcp = tokio::spawn(services.serve_tcp(config.listen, raft_runtime, stop.clone())?);
+    let mut tcp = tokio::spawn(services.serve_tcp(config.listen, raft_runtime, stop.clone())?);
     let unix = tokio::spawn(services.serve_unix(&config.unix_socket, stop.clone())?);
     let mut background = JoinSet::new();
     background.spawn(transfers::follow_leader(cluster.clone(), transfers.clone()));
@@ -103,6 +103,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     tracing::info!(id = config.id, listen = %config.listen, "serving");
     let ended = tokio::select! {
         ended = wait_for_shutdown(failure) => ended,
+        served = &mut tcp => return served?,
         removed = membership::announce(&cluster) => Err(removed.into()),
     };
     if ended.is_ok() {

@@ -104,7 +104,7 @@ impl Services {
         Ok(async move {
             tokio::select! {
                 () = to_others => {}
-                () = accepting => {}
+                () = accepting => bail!("the listener on {listen} has failed"),
             }
             to_schedulers.await.context("failed to serve connections from other schedulers")
         })

@@ -65,12 +65,12 @@ struct EnableArgs {
     /// Floating IP: an address, a pool, `auto`, or `none` for published ports (default: auto if there is a pool)
     #[arg(long, value_name = "ADDRESS")]
     floating_ip: Option<String>,
-    /// Node port for HTTP, without a floating IP
-    #[arg(long, value_name = "PORT", default_value_t = 80)]
-    http_port: u16,
-    /// Node port for HTTPS, without a floating IP
-    #[arg(long, value_name = "PORT", default_value_t = 443)]
-    https_port: u16,
+    /// Node port for HTTP, without a floating IP (default: 80)
+    #[arg(long, value_name = "PORT")]
+    http_port: Option<u16>,
+    /// Node port for HTTPS, without a floating IP (default: 443)
+    #[arg(long, value_name = "PORT")]
+    https_port: Option<u16>,
     /// Directory URL of the ACME CA (default: Let's Encrypt)
     #[arg(long, value_name = "URL")]
     acme_server: Option<String>,
@@ -80,14 +80,39 @@ struct EnableArgs {
     /// One of Caddy's global options, such as 'acme_eab { ... }' (repeatable)
     #[arg(long = "option", value_name = "TEXT")]
     options: Vec<String>,
-    /// Image with Caddy 2.7 or newer, and a shell
-    #[arg(long, value_name = "IMAGE", default_value = "caddy:2")]
-    image: String,
+    /// Image with Caddy 2.7 or newer, and a shell (default: caddy:2)
+    #[arg(long, value_name = "IMAGE")]
+    image: Option<String>,
     /// Print the manifests instead of applying them. Objects that would be kept as they are don't appear
     #[arg(long)]
     print: bool,
     #[command(flatten)]
     wait: WaitFlags,
+}
+
+/// The settings of Caddy's container. Those without a flag stay as they are.
+struct ContainerSettings {
+    image: String,
+    http_port: u32,
+    https_port: u32,
+}
+
+impl ContainerSettings {
+    async fn resolve(args: &EnableArgs, client: &Client) -> Result<ContainerSettings> {
+        let workload = client.find::<wire::Workload>(WORKLOAD).await?;
+        let present = workload.and_then(|workload| workload.spec?.template?.containers.pop());
+        let published = |port: u32| present.as_ref()?.ports.iter().find(|one| one.port == port)?.publish;
+
+        Ok(ContainerSettings {
+            http_port: args.http_port.map(u32::from).or(published(80)).unwrap_or(80),
+            https_port: args.https_port.map(u32::from).or(published(443)).unwrap_or(443),
+            image: args
+                .image
+                .clone()
+                .or(present.map(|container| container.image))
+                .unwrap_or("caddy:2".into()),
+        })
+    }
 }
 
 /// Runs a `clusterctl ingress` subcommand.
@@ -101,7 +126,8 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Resu
 }
 
 async fn enable(args: &EnableArgs, client: &Client, out: &mut Printer) -> Result<()> {
-    let documents = documents(args, client).await?;
+    let settings = ContainerSettings::resolve(args, client).await?;
+    let documents = documents(args, &settings, client).await?;
     if args.print {
         return documents
             .iter()
@@ -120,7 +146,7 @@ async fn enable(args: &EnableArgs, client: &Client, out: &mut Printer) -> Result
         }
         None if args.wait.is_enabled() => out.line(format_args!(
             "ingress enabled on ports {} and {} of every node",
-            args.http_port, args.https_port
+            settings.http_port, settings.https_port
         ))?,
         None => out.line("ingress enabled")?,
     }
@@ -128,7 +154,7 @@ async fn enable(args: &EnableArgs, client: &Client, out: &mut Printer) -> Result
 }
 
 /// Returns the ingress's manifests, without those that exist and that others write to.
-async fn documents(args: &EnableArgs, client: &Client) -> Result<Vec<Value>> {
+async fn documents(args: &EnableArgs, settings: &ContainerSettings, client: &Client) -> Result<Vec<Value>> {
     let document = |kind, name: &str, (field, content): (&str, Value)| json!({ "apiVersion": "dray/v1", "kind": kind, "metadata": { "name": name }, field: content });
     let mut documents = Vec::new();
     if client.find::<wire::Namespace>(NAMESPACE).await?.is_none() {
@@ -150,7 +176,7 @@ async fn documents(args: &EnableArgs, client: &Client) -> Result<Vec<Value>> {
     if has_options || client.find::<wire::Config>(OPTIONS_CONFIG).await?.is_none() {
         documents.push(document("Config", OPTIONS_CONFIG, ("data", options(args)?)));
     }
-    documents.push(document("Workload", WORKLOAD, ("spec", spec(args, floating_ip))));
+    documents.push(document("Workload", WORKLOAD, ("spec", spec(settings, floating_ip))));
     Ok(documents)
 }
 
@@ -179,13 +205,13 @@ fn options(args: &EnableArgs) -> Result<Value> {
     Ok(data)
 }
 
-fn spec(args: &EnableArgs, floating_ip: Option<String>) -> Value {
-    let port = |port: u16, publish: u16| json!({ "port": port, "publish": floating_ip.is_none().then_some(publish) });
+fn spec(settings: &ContainerSettings, floating_ip: Option<String>) -> Value {
+    let port = |port: u16, publish: u32| json!({ "port": port, "publish": floating_ip.is_none().then_some(publish) });
     let container = json!({
-        "image": args.image,
+        "image": settings.image,
         "command": ["caddy", "run", "--watch", "--config", format!("{ROUTES_DIR}/{CADDYFILE_KEY}")],
         "env": [{ "name": "XDG_DATA_HOME", "value": "/data" }, { "name": "XDG_CONFIG_HOME", "value": "/tmp" }],
-        "ports": [port(80, args.http_port), port(443, args.https_port)],
+        "ports": [port(80, settings.http_port), port(443, settings.https_port)],
         "resources": { "requests": { "cpu": "100m", "memory": "64Mi" } },
         "files": [
             { "path": ROUTES_DIR, "secret": short(ROUTES_SECRET), "onChange": "update" },
@@ -197,10 +223,11 @@ fn spec(args: &EnableArgs, floating_ip: Option<String>) -> Value {
         "healthcheck": { "http": { "port": STATUS_PORT, "path": "/healthz" }, "interval": "5s", "timeout": "5s", "failureThreshold": 6 },
     });
     json!({
-        "floatingIP": floating_ip, "priority": i32::MAX, "onNodeLoss": "restart", "update": { "minReady": "2s" },
-        "migration": { "timeout": "1m", "onTimeout": "force" },
-        "template": { "containers": [container] },
-    })
+           "floatingIP": floating_ip, "priority": i32::MAX, "onNodeLoss": "restart",        "lease": "0s",
+    "update": { "minReady": "2s" },
+           "migration": { "timeout": "1m", "onTimeout": "force" },
+           "template": { "containers": [container] },
+       })
 }
 
 fn definition(document: &Value) -> Result<Definition> {

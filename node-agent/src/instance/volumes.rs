@@ -257,11 +257,16 @@ fn open(local: &LocalVolume, volume: &VolumeAssignment, minor: u32) -> Result<()
     local.finish_replication()?;
     ensure!(
         local.image().exists() || !volume.used,
-        "the volume's data is no longer on this node's disk ({} is missing). Restore the file; or, if `clusterctl get volumes` \
+        "the volume's data is no longer on this node's disk ({} is missing). Restore the file; or, if it has a replica, run \
+        `clusterctl volume failover`; or, if `clusterctl get volumes` \
         lists another copy, scale the workload to 0 and run `clusterctl volume attach`. To discard the data, run \
         `clusterctl delete volume` instead",
         local.image().display()
     );
+    // A new mount replays the journal, which makes the volume writable again after a full disk.
+    if volume::has_errors(&local.mount_point()).unwrap_or(false) && local.is_mounted() {
+        volume::unmount(&local.mount_point())?;
+    }
     local.create_and_mount(volume.size_bytes, minor)?;
     match grow(local, volume.size_bytes) {
         // Some kernels don't support online resizing.

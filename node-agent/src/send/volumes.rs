@@ -127,7 +127,8 @@ impl Volume {
                 if self.source.is_unchanged()? {
                     return sums.with_context(|| format!("failed to compute checksums of {label}"));
                 }
-            } else if started.elapsed() > DISCARD_TIMEOUT {
+            }
+            if started.elapsed() > DISCARD_TIMEOUT {
                 bail!("{label} is still changing {DISCARD_TIMEOUT:?} after it was frozen");
             }
             std::thread::sleep(DISCARD_POLL_INTERVAL);

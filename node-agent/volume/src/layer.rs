@@ -192,9 +192,7 @@ impl LayerDisk {
 
     /// Whether ext4 has given up on the layer, because the node's disk was full or has failed.
     pub fn has_failed(&self) -> Result<bool, MountError> {
-        let counter = self.setting("errors_count")?;
-        let errors = fs::read_to_string(&counter).map_err(failed("read", &counter))?;
-        Ok(errors.trim() != "0")
+        has_errors(&self.files())
     }
 
     fn format(&self, capacity_bytes: u64, arguments: &[&str]) -> Result<(), CreateError> {
@@ -265,6 +263,15 @@ impl LayerDisk {
         let settings = ext4_settings(device).map_err(failed("find the device of", &self.dir))?;
         Ok(settings.join(name))
     }
+}
+
+/// Whether the ext4 at a mount point has had an error, after which it takes no writes.
+pub fn has_errors(mount_point: &Path) -> Result<bool, MountError> {
+    let (_, device) = open_volume(mount_point)?;
+    let counter =
+        ext4_settings(device).map_err(failed("find the device of", mount_point))?.join("errors_count");
+    let errors = fs::read_to_string(&counter).map_err(failed("read", &counter))?;
+    Ok(errors.trim() != "0")
 }
 
 fn make_read_only(mount_point: &Path) -> Result<(), Errno> {

@@ -60,6 +60,7 @@ pub use image::{
     usage_at_rest,
 };
 pub use layer::LayerDisk;
+pub use layer::has_errors;
 pub use loop_device::{AttachError, CHOSEN_MINORS, LoopDevice};
 pub use mount::{
     FilesystemUsage, LOOP_MAJOR, MountError, Provisioning, VolumeFreezeGuard, freeze, mount, mount_device,

@@ -136,6 +136,8 @@ impl LoopDevice {
                 Ok(_) => {}
                 // The device was detached before it was opened.
                 Err(Errno::NXIO) => {}
+                // The kernel stats the backing file, which has just worked for the wanted one.
+                Err(Errno::IO | Errno::STALE | Errno::NOTCONN | Errno::HOSTDOWN | Errno::TIMEDOUT) => {}
                 Err(cause) => return Err(failed("query the backing file of", &device.path)(cause)),
             }
         }

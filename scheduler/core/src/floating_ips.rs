@@ -68,7 +68,7 @@ pub(crate) fn warning(spec: &WorkloadSpec) -> Option<String> {
 
 /// Returns the addresses that satisfy a request and that no other workload asks for by name. Those of pools with a
 /// schedulable node come first.
-fn candidates(
+pub(crate) fn candidates(
     state: &State,
     name: &WorkloadName,
     request: &FloatingIpRequest,

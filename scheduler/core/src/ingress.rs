@@ -63,7 +63,9 @@ impl<'a> Site<'a> {
         let routes: Vec<_> = self
             .routes
             .iter()
-            .map(|(workload, route)| (&workload.name, workload.service_ip, route))
+            .map(|(workload, route)| {
+                (&workload.name, workload.service_ip, workload.spec.session_affinity, route)
+            })
             .collect();
         let values = self.tls_secret().and_then(|id| self.state.secret(&id)).map(|secret| &secret.values);
         let fingerprints: Vec<u64> =
@@ -152,12 +154,15 @@ fn port_warning(spec: &WorkloadSpec) -> Option<String> {
     ))
 }
 
-/// Refuses routes that conflict with others, or that the workload's namespace may not have.
+/// Refuses routes that conflict with others, or that the workload's namespace may not have. A transaction's
+/// workloads are compared with each other only at its end.
 pub(crate) fn check_routes(state: &State, name: &WorkloadName, spec: &WorkloadSpec) -> Result<(), Refusal> {
     let mut violations = Vec::new();
     for (i, route) in spec.ingress.iter().enumerate() {
         let hosts = state.ingress_hosts().values().filter(|host| overlap(&host.name, &route.host));
-        let others = hosts.flat_map(|host| &host.workloads).filter(|other| *other != name);
+        let others = hosts
+            .flat_map(|host| &host.workloads)
+            .filter(|other| *other != name && !state.is_upcoming(other));
         let theirs = others
             .filter_map(|other| state.workload(other))
             .flat_map(|other| other.spec.ingress.iter().map(|its| (&other.name, its)));

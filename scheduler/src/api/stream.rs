@@ -7,6 +7,7 @@ use futures::{Stream, StreamExt, stream};
 use parking_lot::Mutex;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
@@ -16,6 +17,8 @@ pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>>
 
 /// Maximum number of responses that are queued for a slow client.
 const QUEUE_LEN: usize = 16;
+/// How long a client may send nothing. It may be waiting for a slow backup repository.
+const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The sending half of a response stream.
 pub(super) struct Sender<T>(mpsc::Sender<Result<T, Status>>);
@@ -64,13 +67,16 @@ impl StreamErrorSlot {
     }
 }
 
-/// Forwards a client's request stream to an agent until the stream fails or `check` rejects a message. The
-/// returned [`StreamErrorSlot`] receives that error.
+/// Forwards a client's request stream to an agent until the stream fails or stalls, or `check` rejects a
+/// message. The returned [`StreamErrorSlot`] receives that error.
 pub(super) fn forward_until_error<T: Send + 'static>(
     first: T,
     rest: impl Stream<Item = Result<T, Status>> + Send + 'static,
     mut check: impl FnMut(&T) -> Result<(), Status> + Send + 'static,
 ) -> (impl Stream<Item = T> + Send + 'static, StreamErrorSlot) {
+    let rest = tokio_stream::StreamExt::timeout(rest, UPLOAD_IDLE_TIMEOUT)
+        .map(|message| message.unwrap_or_else(|_| Err(Status::deadline_exceeded("the upload has stalled"))));
+
     let broken = StreamErrorSlot::default();
     let rest = rest.scan(broken.clone(), move |noted, message| {
         let message = message.and_then(|message| check(&message).map(|()| message));
@@ -82,7 +88,7 @@ pub(super) fn forward_until_error<T: Send + 'static>(
 /// Chains a client's first message and remaining stream into one stream for an agent. If the client's stream
 /// fails, the agent sees a normal end of stream.
 pub(super) fn prepend<T: Send + 'static>(first: T, rest: Streaming<T>) -> impl Stream<Item = T> + Send {
-    forward_until_error(first, rest, |_| Ok(())).0
+    stream::iter([first]).chain(tokio_stream::StreamExt::map_while(rest, Result::ok))
 }
 
 /// Forwards a node agent's gRPC response stream, prefixing every error with the node name `from`.

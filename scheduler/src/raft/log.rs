@@ -255,9 +255,10 @@ fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<LogContents, LogError> {
         if record.hard_state.is_some() {
             kept.hard_state = record.hard_state;
         }
+        let added = record.entries.len();
         let entries = record.entries.into_iter();
         kept.extend(entries.map(|e| LogEntry { index: e.index, bytes: e.bytes }).collect());
-        if let Some((before, after)) = gap(&kept.entries) {
+        if let Some((before, after)) = gap(&kept.entries, added) {
             return Err(bad(number, format!("the log has a gap: entry {after} follows entry {before}")));
         }
     }
@@ -267,8 +268,10 @@ fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<LogContents, LogError> {
     Ok(kept)
 }
 
-fn gap(entries: &VecDeque<LogEntry>) -> Option<(u64, u64)> {
-    let pairs = entries.iter().zip(entries.iter().skip(1));
+/// Finds a gap before one of the last `added` entries.
+fn gap(entries: &VecDeque<LogEntry>, added: usize) -> Option<(u64, u64)> {
+    let tail = entries.range(entries.len().saturating_sub(added + 1)..);
+    let pairs = tail.clone().zip(tail.skip(1));
     pairs.map(|(a, b)| (a.index, b.index)).find(|(before, after)| before + 1 != *after)
 }
 

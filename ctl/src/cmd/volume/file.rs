@@ -119,6 +119,9 @@ where
 {
     let from: TakeOnce<R> = Arc::new(Mutex::new(Some(from)));
     let send = async |channel| {
+        if from.lock().unwrap_or_else(PoisonError::into_inner).is_none() {
+            return Err(tonic::Status::data_loss("the upload was interrupted; run the command again"));
+        }
         VolumeServiceClient::new(channel).import_volume(messages(name.to_owned(), Arc::clone(&from))).await
     };
     let sent = client.call_with(RetryPolicy::FailFast, None, send).await;

@@ -200,10 +200,9 @@ impl ProgramGenerator<'_> {
         program.add(LOAD, 1, 0, 8, 0);
         // A container's first uid is derived from its task's address, so it identifies the client on any
         // node.
-        program.add(IF_EQUAL, 1, 0, 4, 0);
+        program.add(IF_EQUAL, 1, 0, 3, 0);
         program.add(CALL, 0, 0, 0, GET_CURRENT_UID_GID);
         program.add(SHIFT_RIGHT_32, 0, 0, 0, 16);
-        program.add(MULTIPLY_32, 0, 0, 0, 0x9e37_79b1_u32.cast_signed());
         program.add(JUMP, 0, 0, if hook == Hook::Send4 { 2 } else { 1 }, 0);
         if hook == Hook::Send4 {
             // All datagrams of a socket go to the same task.
@@ -212,6 +211,7 @@ impl ProgramGenerator<'_> {
         } else {
             program.add(CALL, 0, 0, 0, RANDOM);
         }
+        program.add(MULTIPLY_32, 0, 0, 0, 0x9e37_79b1_u32.cast_signed());
         // The upper bits of the product are better mixed.
         program.add(MOVE, 1, 0, 0, 0);
         program.add(SHIFT_RIGHT_32, 1, 0, 0, 7);

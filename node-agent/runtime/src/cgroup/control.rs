@@ -1,5 +1,6 @@
 //! Creates, joins, freezes, kills and removes cgroups.
 
+use container_checkpoint::freezer::{Freezer, FreezerError};
 use std::fs::{self, File, OpenOptions};
 use std::io::Read;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -11,14 +12,14 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use thiserror::Error;
 
-use super::{Cgroup, CgroupVersion, Controller, Hierarchy};
+use super::{Cgroup, CgroupVersion, Controller};
 use dray_linux::cgroup::{self, is_gone};
 use dray_linux::error::{OsContext, OsError};
 
 /// Timeout for the kernel to freeze a cgroup, or to release one that is being removed.
 const CGROUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Polling interval while waiting for a cgroup to freeze or be removed.
+/// Polling interval while waiting for a cgroup to be removed.
 const CGROUP_POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// An error from a cgroup operation.
@@ -33,9 +34,8 @@ pub enum CgroupError {
     /// Current memory usage exceeds the requested limit.
     #[error("the container uses {used_mib} MiB of memory, more than the new limit of {wanted_mib} MiB")]
     InUse { used_mib: u64, wanted_mib: u64 },
-    /// Freezing the cgroup timed out, usually because a process is blocked on a disk or a network filesystem.
-    #[error("cgroup {path} did not freeze within {seconds} s", seconds = CGROUP_TIMEOUT.as_secs())]
-    NotFrozen { path: PathBuf },
+    #[error(transparent)]
+    Freezer(#[from] FreezerError),
 }
 
 impl Cgroup {
@@ -71,32 +71,23 @@ impl Cgroup {
     /// # Errors
     /// Fails if the freeze takes longer than 5 s, or the freezer is unavailable.
     pub fn freeze(&self) -> Result<(), CgroupError> {
-        let freezer = self.freezer()?;
-        write_freezer(freezer, true)?;
-        let deadline = Instant::now() + CGROUP_TIMEOUT;
-        while !is_frozen(freezer)? {
-            if Instant::now() > deadline {
-                return Err(CgroupError::NotFrozen { path: freezer.dir.clone() });
-            }
-            thread::sleep(CGROUP_POLL_INTERVAL);
-        }
-        Ok(())
+        Ok(self.freezer()?.freeze(CGROUP_TIMEOUT)?)
     }
 
     /// Thaws all processes in the cgroup.
     pub fn thaw(&self) -> Result<(), CgroupError> {
-        write_freezer(self.freezer()?, false)
+        Ok(self.freezer()?.thaw()?)
     }
 
     /// Whether all processes in the cgroup are frozen.
     pub fn is_frozen(&self) -> Result<bool, CgroupError> {
-        is_frozen(self.freezer()?)
+        Ok(self.freezer()?.is_frozen()?)
     }
 
     /// Sends SIGKILL to all processes in the cgroup, including frozen ones. Succeeds if the cgroup does not
     /// exist.
     pub fn kill_all(&self) -> Result<(), CgroupError> {
-        let freezer = self.freezer()?;
+        let freezer = self.require_hierarchy(Controller::Freezer)?;
         if freezer.version == CgroupVersion::V2 && write_existing(&freezer.dir.join("cgroup.kill"), "1")? {
             return Ok(());
         }
@@ -147,8 +138,8 @@ impl Cgroup {
         Ok(())
     }
 
-    fn freezer(&self) -> Result<&Hierarchy, CgroupError> {
-        self.require_hierarchy(Controller::Freezer)
+    fn freezer(&self) -> Result<Freezer, CgroupError> {
+        Ok(Freezer::at(&self.require_hierarchy(Controller::Freezer)?.dir)?)
     }
 }
 
@@ -191,27 +182,6 @@ impl TasksFile {
         let path = dir.join("tasks");
         Ok(Self { file: OpenOptions::new().write(true).open(&path).path_context("open", &path)?, path })
     }
-}
-
-fn write_freezer(freezer: &Hierarchy, frozen: bool) -> Result<(), CgroupError> {
-    let (file, value) = match (freezer.version, frozen) {
-        (CgroupVersion::V1, true) => ("freezer.state", "FROZEN"),
-        (CgroupVersion::V1, false) => ("freezer.state", "THAWED"),
-        (CgroupVersion::V2, true) => ("cgroup.freeze", "1"),
-        (CgroupVersion::V2, false) => ("cgroup.freeze", "0"),
-    };
-    let path = freezer.dir.join(file);
-    Ok(fs::write(&path, value).path_context("write", &path)?)
-}
-
-fn is_frozen(freezer: &Hierarchy) -> Result<bool, CgroupError> {
-    let (file, line) = match freezer.version {
-        CgroupVersion::V1 => ("freezer.state", "FROZEN"),
-        CgroupVersion::V2 => ("cgroup.events", "frozen 1"),
-    };
-    let path = freezer.dir.join(file);
-    let text = fs::read_to_string(&path).path_context("read", &path)?;
-    Ok(text.lines().any(|l| l == line))
 }
 
 /// Writes a cgroup control file. Returns `false` if the file or its cgroup does not exist.

@@ -23,12 +23,30 @@ pub(super) fn apply(state: &mut State, steps: &[Op]) -> OpResult {
             Err(refusal) => refusals.push((index, refusal)),
         }
     }
+    draft.set_upcoming(BTreeSet::new());
+    if refusals.is_empty() {
+        refusals.extend(
+            steps
+                .iter()
+                .enumerate()
+                .filter_map(|(index, step)| Some((index, check_routes(state, &draft, step).err()?))),
+        );
+    }
     if !refusals.is_empty() {
         return Err(Refusal::Transaction { refusals });
     }
-    draft.set_upcoming(BTreeSet::new());
     *state = draft;
     Ok(Reply::Transaction { replies })
+}
+
+/// Checks the routes that a step has changed against the result of the whole transaction.
+fn check_routes(before: &State, after: &State, step: &Op) -> Result<(), Refusal> {
+    for new in applied_workloads(step).iter().filter_map(|name| after.workload(name)) {
+        if before.workload(&new.name).is_none_or(|old| old.spec.ingress != new.spec.ingress) {
+            crate::ingress::check_routes(after, &new.name, &new.spec)?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the workloads that an operation creates or updates from a spec.

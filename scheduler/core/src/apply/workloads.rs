@@ -113,8 +113,11 @@ fn create(state: &mut State, name: &WorkloadName, labels: &Labels, spec: &Worklo
     network::check_ports(state, name, spec)?;
     floating_ips::check_request(state, name, spec)?;
     ingress::check_routes(state, name, spec)?;
-    let warnings = warnings(state, name, None, spec);
+    let mut warnings = warnings(state, name, None, spec);
     put_new(state, name, labels, spec);
+    if !spec.kind.is_job() && state.require_workload(name)?.service_ip.is_none() {
+        warnings.push("the service IP range is exhausted, so the workload has no service IP; delete others, and create it again".into());
+    }
     Ok(Reply::Workload { change: WorkloadChange::Created, previous: None, warnings })
 }
 

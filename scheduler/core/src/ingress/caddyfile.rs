@@ -7,9 +7,11 @@ use super::{Site, prefix};
 use crate::hash::digest_of;
 use crate::state::State;
 use dray_model::ingress::{BackendProtocol, IngressRoute, STATUS_PORT, TASKS_REFRESH_INTERVAL, TlsMode};
+use dray_model::spec::SessionAffinity;
 use dray_model::{Workload, namespace};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::net::Ipv4Addr;
 
 const SECTION_MARK: &str = "# section ";
 /// The name of the section with the global options. It sorts before every host's, as Caddy requires.
@@ -76,7 +78,8 @@ impl Site<'_> {
             TlsMode::None => format!("http://{host} {{\n"),
         };
         for (i, (workload, route)) in self.routes.iter().enumerate() {
-            let (prefix, body) = (prefix(route), indented(&handler(workload, route), 2));
+            let (prefix, body) =
+                (prefix(route), indented(&handler(workload, route, self.state.cidr().resolver()), 2));
             // Caddy keeps the order of matchers that have two paths.
             let exact = if prefix.is_empty() { "/" } else { prefix };
             let _ = write!(text, "\t@route{i} path {exact} {prefix}/*\n\thandle @route{i} {{\n{body}\t}}\n");
@@ -97,8 +100,9 @@ pub fn has_its_backends(state: &State, section: &str) -> bool {
 /// Renders what a route does with a request.
 ///
 /// Caddy asks DNS for the ready tasks, so that a task's start or stop needs no reload. If there is none, it tries the
-/// service IP until one is ready. Without `stream_close_delay`, a reload would close every WebSocket.
-fn handler(workload: &Workload, route: &IngressRoute) -> String {
+/// service IP until one is ready. It does so too while the agent restarts, because a query over TCP is then
+/// refused at once. Without `stream_close_delay`, a reload would close every WebSocket.
+fn handler(workload: &Workload, route: &IngressRoute, resolver: Ipv4Addr) -> String {
     let mut text = format!("{}\n", route.directives);
     if route.strip_prefix && !prefix(route).is_empty() {
         let _ = writeln!(text, "uri strip_prefix {}", prefix(route));
@@ -116,9 +120,14 @@ fn handler(workload: &Workload, route: &IngressRoute) -> String {
         BackendProtocol::Http => "",
         BackendProtocol::Grpc => "\ttransport http {\n\t\tversions h2c\n\t}\n",
     };
+    let policy = match workload.spec.session_affinity {
+        SessionAffinity::None => "",
+        SessionAffinity::ClientIp => "\tlb_policy ip_hash\n",
+    };
     let refresh_ms = TASKS_REFRESH_INTERVAL.as_millis();
     format!(
-        "{text}reverse_proxy {fallback}{{\n\tdynamic a tasks.{name}. {port} {{\n\t\trefresh {refresh_ms}ms\n\t\tversions ipv4\n\t}}\n\
+        "{text}reverse_proxy {fallback}{{\n\tdynamic a tasks.{name}. {port} {{\n\t\trefresh {refresh_ms}ms\n\t\tversions ipv4\n\
+         \t\tresolvers tcp/{resolver}:53\n\t}}\n{policy}\
          \tlb_try_duration 30s\n\tlb_try_interval 100ms\n\tstream_close_delay 87600h\n{transport}}}"
     )
 }

@@ -150,10 +150,19 @@ impl<'a> Adoption<'a> {
                 format!("its update is paused; `clusterctl rollout resume {}` continues it", new.name),
             );
         }
+        if let Some(request) = &new.spec.floating_ip
+            && let Err(why) = crate::floating_ips::candidates(self.old, &new.name, request)
+        {
+            self.note(
+                &object,
+                format!("its IpPool is lost; apply the pool again before a task restarts ({why})"),
+            );
+        }
         for source in running.values().flat_map(|template| template.sources()) {
             let stored =
                 self.old.secret(&source.id).and_then(|secret| source.fingerprint(secret.version(source)?));
-            if stored != source.pin {
+            // The leader writes the ingress's routes again.
+            if stored != source.pin && source.id.name != dray_model::ingress::ROUTES_SECRET {
                 let change = format!(
                     "the value that {} runs with is lost; set it again before a task restarts",
                     new.name
