@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     fn parse(member: Member, choices: &ClusterSettings) -> toml::Table {
-        let layout = Layout { dir: "/tmp/a \"b\"".into(), schedulers: 3, nodes: 2 };
+        let layout = Layout { dir: "/tmp/a \"b\"".into(), schedulers: 3, nodes: 2, colocated: false };
         config(&layout, member, choices, Path::new("clusterctl")).unwrap().parse().unwrap()
     }
 

@@ -78,7 +78,7 @@ pub fn tear_down(dir: &Path, retain: Retain, on_progress: &mut dyn FnMut(String)
 pub(crate) fn power_off(record: &ClusterRecord, node: Member) -> Result<()> {
     let layout = &record.layout;
     let resources = HostResources {
-        dirs: vec![layout.member_dir(node)],
+        dirs: layout.members_on(node).map(|member| layout.member_dir(member)).collect(),
         pins: vec![layout.mount_pin(node), layout.netns(node)],
         cgroups: record.cgroups.iter().map(|dir| dir.join(node.to_string())).collect(),
         mark: None,

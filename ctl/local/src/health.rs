@@ -250,7 +250,7 @@ mod tests {
     #[tokio::test]
     async fn unstarted_cluster_is_dead() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = Layout { dir: dir.path().to_owned(), schedulers: 1, nodes: 1 };
+        let layout = Layout { dir: dir.path().to_owned(), schedulers: 1, nodes: 1, colocated: false };
         let health: Vec<Health> = check_all(&layout).await.into_values().collect();
         assert_eq!(health, [Health::Dead, Health::Dead, Health::None]);
         let error = wait(&layout, Duration::from_secs(5), &mut |_| ()).await.unwrap_err();

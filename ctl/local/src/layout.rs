@@ -56,6 +56,9 @@ pub struct Layout {
     pub schedulers: u8,
     /// Number of nodes.
     pub nodes: u8,
+    /// Whether each scheduler runs on the machine of the node with its number, at an address of its own.
+    #[serde(default)]
+    pub colocated: bool,
 }
 
 /// What a member (simulated machine) of a local cluster runs.
@@ -145,6 +148,17 @@ impl Layout {
         schedulers.chain(nodes).chain([client]).collect()
     }
 
+    /// Returns the member whose network namespace and cable a member uses.
+    pub fn machine(&self, member: Member) -> Member {
+        let is_guest = self.colocated && member.role == Role::Scheduler && member.number <= self.nodes;
+        if is_guest { Member::node(member.number) } else { member }
+    }
+
+    /// Returns the members on a machine.
+    pub(crate) fn members_on(&self, machine: Member) -> impl Iterator<Item = Member> {
+        self.members().into_iter().filter(move |member| self.machine(*member) == machine)
+    }
+
     /// The directory that holds the configuration, certificates and data of one member of the local cluster.
     pub fn member_dir(&self, member: Member) -> PathBuf {
         self.dir.join(member.to_string())
@@ -198,7 +212,7 @@ impl Layout {
     /// The path of the bind mount that keeps a simulated machine's network namespace alive, usable with
     /// `nsenter --net` and `ip netns`.
     pub fn netns(&self, member: Member) -> PathBuf {
-        self.netns_of(&member.to_string())
+        self.netns_of(&self.machine(member).to_string())
     }
 
     /// The path of the bind mount for the network namespace whose bridge connects all simulated machines of
@@ -286,7 +300,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     fn layout(dir: &str) -> Layout {
-        Layout { dir: dir.into(), schedulers: 3, nodes: 2 }
+        Layout { dir: dir.into(), schedulers: 3, nodes: 2, colocated: false }
     }
 
     #[test]

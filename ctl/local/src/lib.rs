@@ -117,7 +117,7 @@ impl Cluster {
         let mut states = BTreeMap::new();
         for (member, health) in health::check_all(self.layout()).await {
             let is_connected = match &wire {
-                Some(wire) => wire.is_connected(&member.to_string()).await?,
+                Some(wire) => wire.is_connected(&self.layout().machine(member).to_string()).await?,
                 None => false,
             };
             let pid = Process::of(self.layout(), member).map(|process| process.pid);
@@ -158,12 +158,12 @@ impl Cluster {
     /// Partitions one simulated machine from the rest of the local cluster. Its packets are dropped, as if
     /// its cable were unplugged.
     pub async fn cut(&self, member: Member) -> Result<()> {
-        Ok(self.wire().await?.cut(&member.to_string()).await?)
+        Ok(self.wire().await?.cut(&self.layout().machine(member).to_string()).await?)
     }
 
     /// Reconnects a partitioned machine to the local cluster's network.
     pub async fn join(&self, member: Member) -> Result<()> {
-        Ok(self.wire().await?.join(&member.to_string()).await?)
+        Ok(self.wire().await?.join(&self.layout().machine(member).to_string()).await?)
     }
 
     async fn wire(&self) -> Result<VirtualSwitch> {

@@ -27,7 +27,8 @@ pub(crate) async fn reboot(record: &ClusterRecord, node: Member, binaries: &Bina
     {
         // A scheduler has the mount namespace of the user who has created the cluster.
         let name = node.to_string();
-        let enter = ["nsenter", "--mount", "--net", "--target", &host].map(OsStr::new);
+        let net = format!("--net=/proc/{host}/root{}", layout.fabric().display());
+        let enter = ["nsenter", "--mount", &net, "--target", &host].map(OsStr::new);
         let again = [
             binaries.clusterctl.as_os_str(),
             "local".as_ref(),
@@ -48,5 +49,8 @@ pub(crate) async fn reboot(record: &ClusterRecord, node: Member, binaries: &Bina
     if !record.choices.is_isolated {
         external::join_member(layout, node).await?;
     }
-    up::start_member(layout, node, binaries).map(drop)
+    for member in layout.members_on(node) {
+        up::start_member(layout, member, binaries)?;
+    }
+    Ok(())
 }

@@ -58,7 +58,7 @@ impl ClusterRecord {
     /// Returns the description of an empty local cluster, as a placeholder for a directory that has no valid
     /// `cluster.json`.
     pub(crate) fn without_members(dir: &Path) -> Result<Self> {
-        let layout = Layout { dir: dir.to_owned(), schedulers: 0, nodes: 0 };
+        let layout = Layout { dir: dir.to_owned(), schedulers: 0, nodes: 0, colocated: false };
         let cgroups = cgroup::locate(&layout.cgroup())?.dirs;
         Ok(Self { layout, choices: ClusterSettings::default(), cgroups, joined: 0, removed: BTreeSet::new() })
     }
@@ -121,7 +121,7 @@ mod tests {
     fn record_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(ClusterRecord::load(dir.path()).unwrap(), None);
-        let layout = Layout { dir: dir.path().to_owned(), schedulers: 3, nodes: 2 };
+        let layout = Layout { dir: dir.path().to_owned(), schedulers: 3, nodes: 2, colocated: false };
         let record = ClusterRecord {
             layout,
             choices: ClusterSettings::default(),

@@ -53,7 +53,7 @@ mod tests {
     #[test]
     fn certificates_are_issued_once_and_load() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = Layout { dir: dir.path().to_owned(), schedulers: 1, nodes: 1 };
+        let layout = Layout { dir: dir.path().to_owned(), schedulers: 1, nodes: 1, colocated: false };
         ensure_certificates(&layout).unwrap();
         let tls = layout.member_dir(Member::node(1)).join("tls");
         let file = |name: &str| tls.join(name);

@@ -50,6 +50,8 @@ pub struct UpOptions {
     pub isolated: Option<bool>,
     /// Whether migrations copy files and volumes from now on, instead of handing their mounts over.
     pub copy_files: bool,
+    /// See [`Layout::colocated`]. Only for a new cluster.
+    pub colocated: bool,
 }
 
 /// Computes the desired size and settings of a local cluster from its existing description, if any, and the
@@ -69,6 +71,10 @@ pub(crate) fn plan_cluster(
             dir.display(),
         );
     }
+    ensure!(
+        record.layout.colocated || !options.colocated,
+        "only a new cluster can be colocated; run `clusterctl local down` first"
+    );
     if options.timing.as_ref().is_some_and(|timing| *timing != record.choices.timing) {
         bail!(
             "cannot change the timing of the existing cluster in {}: schedulers with different timing could run a \
@@ -86,6 +92,7 @@ fn new_cluster(dir: &Path, options: &UpOptions) -> Result<ClusterRecord> {
         dir: dir.to_owned(),
         schedulers: options.schedulers.unwrap_or(DEFAULT_SCHEDULERS),
         nodes: options.nodes.unwrap_or(DEFAULT_NODES),
+        colocated: options.colocated,
     };
     let location = cgroup::locate(&layout.cgroup())?;
     let mut choices = ClusterSettings {
@@ -123,7 +130,7 @@ pub(crate) async fn bring_up(
     on_progress("generating certificates and configuration".to_owned());
     write_files(record, binaries)?;
     on_progress("creating network namespaces and the underlay network".to_owned());
-    for member in layout.members() {
+    for member in layout.members().into_iter().filter(|member| layout.machine(*member) == *member) {
         connect(layout, member).await?;
     }
     let joined = if record.choices.is_isolated { Ok(()) } else { external::join(layout, binaries).await };
@@ -188,8 +195,11 @@ fn write_files(record: &ClusterRecord, binaries: &Binaries) -> Result<()> {
 pub(crate) async fn connect(layout: &Layout, member: Member) -> Result<()> {
     let wire = VirtualSwitch::ensure(&namespaces::ensure_netns(&layout.fabric())?).await?;
     let machine = namespaces::ensure_netns(&layout.netns(member))?;
-    let address = Ipv4Net::new(member.underlay(), UNDERLAY_PREFIX)?;
-    wire.ensure_cable(&member.to_string(), &machine, address).await?;
+    // The first address is the machine's primary one.
+    for own in [member].into_iter().chain(layout.members_on(member).filter(|guest| *guest != member)) {
+        wire.ensure_cable(&member.to_string(), &machine, Ipv4Net::new(own.underlay(), UNDERLAY_PREFIX)?)
+            .await?;
+    }
     if member.role == Role::Node {
         namespaces::ensure_mount_namespace(layout, member)?;
     }

@@ -192,6 +192,9 @@ struct UpArgs {
     /// The nodes share a kernel, so the files then get other device numbers
     #[arg(long)]
     copy_files: bool,
+    /// Run each scheduler on the machine of a node, so that they fail and reboot together
+    #[arg(long)]
+    colocated: bool,
     /// Time to wait for the cluster to become ready
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = humantime::parse_duration)]
     wait: Duration,
@@ -267,7 +270,7 @@ async fn bring_up(dir: &Path, options: &UpOptions, timeout: Duration, out: &mut 
     let cluster =
         up.await.context("failed to start the local cluster (run `clusterctl local down` to clean up)")?;
     drop(waiting);
-    let Layout { dir, schedulers, nodes } = cluster.layout();
+    let Layout { dir, schedulers, nodes, .. } = cluster.layout();
     let (schedulers, nodes) = (count(schedulers, "scheduler"), count(nodes, "node"));
     let took = start.elapsed().as_secs_f64();
     out.note(format_args!("{schedulers} and {nodes} ready in {} ({took:.1}s)", dir.display()));
@@ -331,6 +334,7 @@ impl UpArgs {
             memory: self.node_memory.map(String::from),
             isolated: Some(self.isolated),
             copy_files: self.copy_files,
+            colocated: self.colocated,
         }
     }
 }

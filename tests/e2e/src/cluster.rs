@@ -4,6 +4,7 @@ pub mod audit;
 pub mod disks;
 pub mod faults;
 pub mod leaks;
+mod machines;
 mod scrape;
 
 use crate::client::{CounterClient, CounterConfig, REQUEST_INTERVAL};
@@ -86,6 +87,12 @@ pub fn with_handover(
     run(name, size, NodeOptions { hands_over_mounts: true, ..NodeOptions::default() }, body)
 }
 
+/// Like [`with_cluster`], on three machines that are each scheduler and node, and have a disk that can fail.
+pub fn with_machines(name: &str, body: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
+    let options = NodeOptions { flags: &["--colocated"], is_colocated: true, ..NodeOptions::default() };
+    run(name, ClusterSize { schedulers: 3, nodes: 3 }, options, body)
+}
+
 /// How the nodes differ from the defaults of `clusterctl local up`.
 #[derive(Debug, Clone, Copy, Default)]
 struct NodeOptions<'a> {
@@ -93,6 +100,7 @@ struct NodeOptions<'a> {
     flags: &'a [&'a str],
     /// Unless this is set, migrations copy files for real.
     hands_over_mounts: bool,
+    is_colocated: bool,
 }
 
 /// Like [`with_cluster`], but gives each node its own filesystem of `disk_mib` MiB.
@@ -164,7 +172,8 @@ impl Cluster {
     fn start(name: &str, size: ClusterSize, hardware: NodeOptions<'_>, lock: File) -> Result<Cluster> {
         // The cluster's resource names are derived from the canonical path.
         let dir = clusters_dir().canonicalize()?.join(name);
-        let layout = Layout { dir, schedulers: size.schedulers, nodes: size.nodes };
+        let layout =
+            Layout { dir, schedulers: size.schedulers, nodes: size.nodes, colocated: hardware.is_colocated };
         let failpoints = layout.dir.join("failpoints");
         let mut cluster = Cluster {
             layout,
@@ -179,6 +188,11 @@ impl Cluster {
         std::fs::create_dir_all(failpoints)?;
         if let Some(mib) = hardware.disk_mib {
             disks::mount_all(cluster.data_dirs(), mib)?;
+        }
+        if hardware.is_colocated {
+            for node in cluster.node_names() {
+                cluster.attach_disk(&node)?;
+            }
         }
         let copying: &[&str] = if hardware.hands_over_mounts { &[] } else { &["--copy-files"] };
         cluster.up_with(&[hardware.flags, copying].concat()).inspect_err(|_| cluster.print_diagnostics())?;

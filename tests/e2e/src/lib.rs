@@ -36,6 +36,7 @@ pub mod side_effects;
 pub mod soak;
 pub mod speed;
 pub mod talk;
+pub mod unattended;
 pub mod view;
 pub mod wait;
 

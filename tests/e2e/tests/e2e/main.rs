@@ -17,6 +17,7 @@ mod docs;
 mod encryption;
 mod endpoints;
 mod engine;
+mod failures;
 mod file_identity;
 mod floating_ips;
 mod health;

@@ -10,7 +10,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const DRY_RUN: [&str; 5] = ["migrate", "app-0", "--to", "node-2", "--dry-run"];
 
 #[test]
@@ -19,30 +18,30 @@ fn node_offers_a_path_only_while_the_same_share_is_mounted() -> Result<()> {
         cluster.import("busybox")?;
         let manifest = shell("app", 1, "while true; do echo x >/lib/shared/upload; sleep 0.1; done");
         let (share, point) = start_on_first_node(cluster, &manifest)?;
-        wait_for_output(cluster, &DRY_RUN, "is not mounted on the node")?;
+        cluster.wait_for_output(&DRY_RUN, "is not mounted on the node")?;
 
         let other = cluster.dir().join("other");
         fs::create_dir(&other)?;
         mount(cluster, "node-2", &other, &point)?;
-        wait_for_output(cluster, &DRY_RUN, "has another share")?;
+        cluster.wait_for_output(&DRY_RUN, "has another share")?;
 
         // The nodes agree now, but the task would find other files.
         mount(cluster, "node-1", &other, &point)?;
-        wait_for_output(cluster, &DRY_RUN, "a share that the node has replaced")?;
+        cluster.wait_for_output(&DRY_RUN, "a share that the node has replaced")?;
         cluster.ctl(&["local", "exec", "node-1", "umount", &point.to_string_lossy()])?;
-        wait_for_output(cluster, &DRY_RUN, "has another share")?;
+        cluster.wait_for_output(&DRY_RUN, "has another share")?;
 
         // The task keeps its mount, so it can still leave a node that has lost the share.
         cluster.ctl(&["local", "exec", "node-1", "umount", &point.to_string_lossy()])?;
-        wait_for_output(cluster, &["get", "node", "node-1", "-o", "yaml"], "hostPaths: {}")?;
+        cluster.wait_for_output(&["get", "node", "node-1", "-o", "yaml"], "hostPaths: {}")?;
         mount(cluster, "node-2", &share, &point)?;
-        wait_for_output(cluster, &DRY_RUN, "can be migrated")?;
+        cluster.wait_for_output(&DRY_RUN, "can be migrated")?;
         cluster.migrate_and_wait("app-0", "node-2")?;
 
         cluster.ctl(&["cluster", "reboot", "node-1", "--no-wait"])?;
-        wait_for_output(cluster, &["cluster", "maintenance"], "waiting for shared path")?;
+        cluster.wait_for_output(&["cluster", "maintenance"], "waiting for shared path")?;
         mount(cluster, "node-1", &share, &point)?;
-        wait_for_output(cluster, &["cluster", "maintenance"], "Completed")?;
+        cluster.wait_for_output(&["cluster", "maintenance"], "Completed")?;
 
         ensure!(share.join("upload").exists(), "the task hasn't written to the share");
         ensure!(!point.join("upload").exists(), "the task has written to the local disk");
@@ -72,7 +71,7 @@ fn lock_on_a_shared_path_is_a_named_blocker() -> Result<()> {
             .replace("migration: {", "migration: { allowFileRenumbering: true,");
         let (share, point) = start_on_first_node(cluster, &manifest)?;
         mount(cluster, "node-2", &share, &point)?;
-        wait_for_output(cluster, &DRY_RUN, "can be migrated")?;
+        cluster.wait_for_output(&DRY_RUN, "can be migrated")?;
 
         // The lock is taken after the preflight checks.
         let blocker = "holds a lock on /usr/lib/shared/lock";
@@ -80,16 +79,16 @@ fn lock_on_a_shared_path_is_a_named_blocker() -> Result<()> {
         let migration = cluster.migrate("app-0", "node-2")?;
         pause.wait_reached()?;
         fs::write(share.join("wanted"), "")?;
-        wait_for_output(cluster, &["logs", "app-0"], "held")?;
+        cluster.wait_for_output(&["logs", "app-0"], "held")?;
         drop(pause);
         let ended = cluster.wait_for_migration(&migration)?;
         ensure!(format!("{ended:?}").contains(blocker), "{ended:?}");
 
-        wait_for_output(cluster, &DRY_RUN, blocker)?;
-        wait_for_output(cluster, &["get", "task", "app-0", "-o", "json"], blocker)?;
+        cluster.wait_for_output(&DRY_RUN, blocker)?;
+        cluster.wait_for_output(&["get", "task", "app-0", "-o", "json"], blocker)?;
 
         fs::remove_file(share.join("wanted"))?;
-        wait_for_output(cluster, &DRY_RUN, "can be migrated")?;
+        cluster.wait_for_output(&DRY_RUN, "can be migrated")?;
         cluster.migrate_and_wait("app-0", "node-2").map(drop)
     })
 }
@@ -116,13 +115,4 @@ fn start_on_first_node(cluster: &Cluster, manifest: &str) -> Result<(PathBuf, Pa
     cluster.apply(&manifest.replace("resources:", &uses))?;
     ensure!(cluster.wait_running("app-0")?.node == "node-1", "the task runs without its share");
     Ok((share, point))
-}
-
-fn wait_for_output(cluster: &Cluster, arguments: &[&str], expected: &str) -> Result<()> {
-    wait::until_ok(expected, WAIT_TIMEOUT, || {
-        let output = cluster.ctl_output(arguments, b"")?;
-        let text = String::from_utf8([output.stdout, output.stderr].concat())?;
-        ensure!(text.contains(expected), "{text}");
-        Ok(())
-    })
 }

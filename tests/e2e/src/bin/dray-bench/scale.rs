@@ -76,7 +76,12 @@ impl HollowCluster {
     }
 
     pub(crate) fn layout(&self) -> Result<Layout> {
-        Ok(Layout { dir: self.dir.path().join("cluster").canonicalize()?, schedulers: 3, nodes: 1 })
+        Ok(Layout {
+            dir: self.dir.path().join("cluster").canonicalize()?,
+            schedulers: 3,
+            nodes: 1,
+            colocated: false,
+        })
     }
 
     fn command(&self, arguments: &[&str]) -> Command {

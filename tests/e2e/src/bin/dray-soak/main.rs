@@ -3,13 +3,19 @@
 //! its logs are kept.
 
 use anyhow::{Context, Result, ensure};
-use clap::Parser;
-use dray_e2e::cluster::repository;
+use clap::{Parser, ValueEnum};
+use dray_e2e::cluster::{repository, with_machines};
 use dray_e2e::interrupt;
+use dray_e2e::shop::INGRESS_TASK;
 use dray_e2e::soak::{Soak, SoakResults};
+use dray_e2e::unattended::{self, MachineFault};
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::seq::SliceRandom;
+use rand::{RngExt, SeedableRng};
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 /// Run random migrations with random fault injection
 #[derive(Debug, Parser)]
@@ -26,6 +32,9 @@ struct Arguments {
     /// Directory for the totals and the logs of failed migrations
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
+    /// Instead, leave three machines alone for this long, under faults of power, disks, links, agents and firewalls
+    #[arg(long, value_name = "MINUTES")]
+    unattended: Option<u64>,
 }
 
 fn main() -> ExitCode {
@@ -42,6 +51,10 @@ fn run(arguments: &Arguments) -> Result<()> {
     // Soak tests with different seeds may run concurrently.
     let name: &str = format!("soak-{}", arguments.first).leak();
     interrupt::teardown_on_signal(name)?;
+    if let Some(minutes) = arguments.unattended {
+        return run_unattended(name, arguments.first, Duration::from_secs(60 * minutes));
+    }
+
     let keep = arguments.keep.clone().unwrap_or_else(|| repository().join("target/soak"));
     std::fs::create_dir_all(&keep).with_context(|| keep.display().to_string())?;
     let soak = Soak {
@@ -67,6 +80,33 @@ fn run(arguments: &Arguments) -> Result<()> {
         tally.total()
     );
     Ok(())
+}
+
+/// Injects every kind of fault in each round, in an order and on machines that the seed decides.
+fn run_unattended(name: &str, seed: u64, duration: Duration) -> Result<()> {
+    with_machines(name, |cluster| {
+        unattended::deploy(cluster)?;
+
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let mut faults = MachineFault::value_variants().to_vec();
+        let end = Instant::now() + duration;
+        while Instant::now() < end {
+            faults.shuffle(&mut rng);
+            for &fault in faults.iter().take_while(|_| Instant::now() < end) {
+                let task = if rng.random_bool(0.5) { unattended::DATABASE_TASK } else { INGRESS_TASK };
+                let node = cluster.task(task)?.node;
+                let tasks: Vec<_> = cluster
+                    .tasks()?
+                    .into_iter()
+                    .filter(|task| task.node == node)
+                    .map(|task| task.name)
+                    .collect();
+                println!("{fault:?} on {node}, with {}", tasks.join(", "));
+                println!("  {}", unattended::endure(cluster, fault, &node)?);
+            }
+        }
+        Ok(())
+    })
 }
 
 /// Prints progress: updated in place on a terminal, otherwise one line per ten migrations.

@@ -1,0 +1,70 @@
+//! The disks and the power of the machines of [`with_machines`](super::with_machines).
+
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+
+use super::Cluster;
+
+/// Stops the ext4 in `data` without flushing its journal (`EXT4_IOC_SHUTDOWN`), if it is a test's own.
+const SHUT_DOWN: &str = r#"
+    losetup --noheadings --output BACK-FILE "$(findmnt --noheadings --output SOURCE --mountpoint data)" | grep -qx "$PWD/disk"
+    python3 -c 'import fcntl, os; fcntl.ioctl(os.open("data", 0), 0x8004587d, bytes([2, 0, 0, 0]))'"#;
+
+/// The loop device is detached with its last mount.
+const MOUNT: &str = r#"
+    umask 077
+    [ -e disk ] || mkfs.ext4 -q -m 0 -J size=16 disk 8G
+    mkdir -p data
+    device=$(losetup --find --show disk)
+    trap 'losetup --detach "$device"' EXIT
+    mount "$device" data
+    chmod 700 data"#;
+
+impl Cluster {
+    /// Makes every access to a node's disk fail. What wasn't synced is lost.
+    pub fn fail_disk(&self, node: &str) -> Result<()> {
+        self.in_member_dir(node, SHUT_DOWN)
+    }
+
+    /// Ends all processes of a machine, and loses what its node hasn't synced.
+    pub fn cut_power(&self, node: &str) -> Result<()> {
+        self.ctl(&["local", "cut", node])?;
+        self.fail_disk(node)?;
+
+        // Daemons without a configuration stay down.
+        self.rename_configs(node, "config.toml", "config.off")?;
+        self.ctl(&["local", "reboot", node])?;
+        self.ctl(&["local", "cut", node])?;
+        // Removing a mount point unmounts it in the other nodes' namespaces too.
+        self.in_member_dir(node, "umount --lazy data; rmdir data")
+    }
+
+    /// Boots a machine after [`Self::cut_power`].
+    pub fn restore_power(&self, node: &str) -> Result<()> {
+        self.attach_disk(node)?;
+        self.rename_configs(node, "config.off", "config.toml")?;
+        self.ctl(&["local", "reboot", node]).map(drop)
+    }
+
+    pub(super) fn attach_disk(&self, node: &str) -> Result<()> {
+        self.in_member_dir(node, MOUNT)
+    }
+
+    fn rename_configs(&self, node: &str, from: &str, to: &str) -> Result<()> {
+        for member in [node, &node.replace("node", "scheduler")] {
+            let dir = self.dir().join(member);
+            std::fs::rename(dir.join(from), dir.join(to))?;
+        }
+        Ok(())
+    }
+
+    fn in_member_dir(&self, node: &str, script: &str) -> Result<()> {
+        let dir = self.layout.member_dir(self.member(node)?);
+        std::fs::create_dir_all(&dir)?;
+
+        let output = Command::new("sh").args(["-ec", script]).current_dir(dir).output()?;
+        ensure!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(())
+    }
+}

@@ -1,0 +1,246 @@
+//! Failures of agents, links, disks and the host's configuration, with the default timing.
+
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::faults::Partition;
+use dray_e2e::cluster::{Cluster, with_cluster, with_machines};
+use dray_e2e::manifest::shell;
+use dray_e2e::unattended::{ACCEPT_PACKETS, drop_packets};
+use dray_e2e::{process, shop, wait};
+
+use crate::{QUORUM, THREE_NODES, TWO_NODES};
+
+const TASK: &str = "app-0";
+const SHORT_LEASE: &str = "  lease: 0s\n";
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[test]
+fn tasks_outlast_an_agent_restart_without_a_leader() -> Result<()> {
+    with_cluster("no-leader", TWO_NODES, |cluster| {
+        let node = start(cluster, &(app(1) + SHORT_LEASE))?;
+        let first = pid(cluster)?;
+        cluster.kill("scheduler-1")?;
+        cluster.restart(&node)?;
+
+        sleep(Duration::from_secs(12));
+        wait_until_thawed(first)?;
+        process::kill_and_wait(first)?;
+        wait::until("the container to restart", WAIT_TIMEOUT, || {
+            Ok(Some(pid(cluster)?).filter(|pid| *pid != first))
+        })?;
+
+        cluster.up()
+    })
+}
+
+#[test]
+fn silent_nodes_are_not_ready_and_can_be_declared_off() -> Result<()> {
+    with_cluster("declared-off", THREE_NODES, |cluster| {
+        let node = start(cluster, &app(1))?;
+        let other = other_than(cluster, &node)?;
+        cluster.ctl_refused(&["node", "off", &node], b"")?;
+        cluster.power_off(&node)?;
+        cluster.power_off(&other)?;
+
+        cluster.wait_for_output(&["get", "workloads"], "0/1")?;
+        let advice = named_command(&cluster.task(TASK)?.message)?;
+        cluster.ctl(&advice.split(' ').skip(1).collect::<Vec<_>>())?;
+        wait_until_gone_from(cluster, &node)?;
+
+        cluster.ctl(&["local", "reboot", &node])?;
+        cluster.ctl(&["local", "reboot", &other])?;
+        cluster.wait_for_output(&["get", "events"], "Rebooted")?;
+        cluster.up()
+    })
+}
+
+#[test]
+fn broken_overlay_is_named_and_left() -> Result<()> {
+    with_cluster("overlay", THREE_NODES, |cluster| {
+        let node = start(cluster, &app(1))?;
+        cluster.sh(&node, &drop_packets("input", "udp dport 4789 meta length > 1400"))?;
+        cluster.sh(&node, &drop_packets("input", "udp dport 53"))?;
+        cluster.sh(&node, &drop_packets("forward", ""))?;
+
+        cluster.wait_for_output(&["get", "nodes"], "NotReady,OverlayFailed,DNSFailed,ForwardingFailed")?;
+        for command in [&["describe", "node", &node][..], &["why", &node], &["get", "events"]] {
+            cluster.wait_for_output(command, "allow UDP port 4789")?;
+        }
+        cluster.ctl_refused(&["cluster", "status"], b"")?;
+
+        wait_until_gone_from(cluster, &node)?;
+        ensure!(cluster.task(TASK)?.restarts == 0, "the task wasn't migrated");
+        cluster.wait_for_output(&["migrate", TASK, "--to", &node], "`Overlay` fails")?;
+
+        cluster.sh(&node, ACCEPT_PACKETS)?;
+        wait_until_healthy(cluster)
+    })
+}
+
+#[test]
+#[ignore = "waits for a node to be lost"]
+fn campaign_only_task_outlasts_two_minutes_without_its_agent() -> Result<()> {
+    with_cluster("long-lease", THREE_NODES, |cluster| {
+        let node = start(cluster, &app(1))?;
+        let before = pid(cluster)?;
+        cluster.kill(&node)?;
+        sleep(Duration::from_secs(120));
+        ensure!(cluster.task(TASK)?.message.contains("its lease of 2m"), "{:?}", cluster.task(TASK)?);
+
+        cluster.up()?;
+        cluster.wait_running(TASK)?;
+        ensure!(pid(cluster)? == before, "the task has restarted");
+        wait_until_thawed(before)
+    })
+}
+
+#[test]
+#[ignore = "waits for longer than a node may be silent"]
+fn campaign_node_that_reaches_only_followers_is_not_lost() -> Result<()> {
+    with_cluster("follower", QUORUM, |cluster| {
+        let _cut = Partition::between(cluster, &cluster.leader()?, "node-1")?;
+        sleep(Duration::from_secs(30));
+
+        ensure!(!cluster.ctl(&["get", "events"])?.contains("Lost"), "the node was lost");
+        wait_until_healthy(cluster)
+    })
+}
+
+#[test]
+#[ignore = "waits for longer than a lease"]
+fn campaign_drained_one_of_two_machines_may_go_down() -> Result<()> {
+    with_cluster("two-machines", TWO_NODES, |cluster| {
+        let node = start(cluster, &(app(1) + SHORT_LEASE))?;
+        cluster.ctl(&["drain", &node])?;
+        cluster.kill("scheduler-1")?;
+        cluster.kill(&node)?;
+
+        sleep(Duration::from_secs(15));
+        wait_until_thawed(pid(cluster)?)?;
+        cluster.up()
+    })
+}
+
+#[test]
+#[ignore = "waits for a node to be lost"]
+fn campaign_failed_disk_causes_a_failover() -> Result<()> {
+    with_machines("failed-disk", |cluster| {
+        let node = start(cluster, &(with_replica(&app(1)) + SHORT_LEASE))?;
+        cluster.wait_for_output(&["get", "events"], "is complete")?;
+        cluster.fail_disk(&node)?;
+
+        // By default, only a user may give up the last writes.
+        cluster.wait_for_output(&["get", "nodes"], "Lost,DiskFailed")?;
+        let advice = named_command(&cluster.task(TASK)?.message)?;
+        cluster.ctl(&advice.split(' ').skip(1).collect::<Vec<_>>())?;
+        wait_until_gone_from(cluster, &node)?;
+
+        cluster.cut_power(&node)?;
+        cluster.restore_power(&node)?;
+        wait_until_healthy(cluster)
+    })
+}
+
+#[test]
+#[ignore = "reboots three machines"]
+fn campaign_reboot_stops_tasks_that_cannot_leave() -> Result<()> {
+    with_machines("one-per-node", |cluster| {
+        let apart = app(3).replace("  template:\n", "  template:\n    affinity: { awayFrom: [app] }\n");
+        start(cluster, &(apart + "  disruptionBudget: { maxUnavailable: 1 }\n  update: { minReady: 1s }\n"))?;
+        cluster.apply(
+            &with_replica(&shell("fixed", 1, "exec sleep 9999")).replace("timeout: 20s", "mode: never"),
+        )?;
+        let home = cluster.wait_running("fixed-0")?.node;
+
+        cluster.wait_for_output(&["cluster", "reboot"], "--allow-stop")?;
+        cluster.ctl(&["cluster", "reboot", "--allow-stop", "--timeout", "4m"])?;
+        ensure!(cluster.tasks()?.iter().all(|task| task.ready), "{:?}", cluster.tasks()?);
+        ensure!(cluster.task("fixed-0")?.node == home, "the volume has moved");
+
+        cluster.ctl(&["local", "reboot", &home])?;
+        wait::until("the restart to count", WAIT_TIMEOUT, || {
+            Ok((cluster.wait_running("fixed-0")?.restarts == 1).then_some(()))
+        })
+    })
+}
+
+#[test]
+#[ignore = "waits for several rounds of repairs and probes"]
+fn campaign_host_changes_are_repaired_or_left() -> Result<()> {
+    const ADD_LINK: &str =
+        "ip link add lan link eth0 type macvlan && ip link set lan up && ip address add dev lan 10.78.0.";
+
+    with_cluster("host", TWO_NODES, |cluster| {
+        let add_link = |node: &str| cluster.sh(node, &format!("{ADD_LINK}{}/24", &node["node-".len()..]));
+        for node in cluster.node_names() {
+            add_link(&node)?;
+            cluster.restart(&node)?;
+        }
+        wait::until_ok("the pool", WAIT_TIMEOUT, || cluster.apply(&shop::pool("10.78.0.150")))?;
+        let node = start(cluster, &(app(1) + "  floatingIP: auto\n"))?;
+        let wait_for = |script| wait::until_ok(script, WAIT_TIMEOUT, || cluster.sh(&node, script).map(drop));
+
+        cluster.sh(&node, "ip link delete lan && ip link set dray-vx down && ip route flush proto 215")?;
+        add_link(&node)?;
+        wait_for("grep 1 /proc/sys/net/ipv4/conf/lan/forwarding")?;
+        wait_for("ip link show dray-vx up | grep . && ip route show proto 215 | grep .")?;
+
+        cluster.sh(&node, "echo 1 >/proc/sys/net/ipv4/ip_forward")?;
+        wait_for("nft list chain ip dray forwarded | grep 'oifname != .dray0. accept'")?;
+
+        cluster.sh(&node, "ip link set lan down")?;
+        cluster.wait_for_output(&["get", "nodes"], "LinkFailed")?;
+        wait_until_gone_from(cluster, &node)?;
+
+        cluster.node_names().iter().try_for_each(|node| cluster.sh(node, "ip link delete lan").map(drop))
+    })
+}
+
+fn app(replicas: u32) -> String {
+    shell("app", replicas, "exec sleep 9999")
+}
+
+fn with_replica(manifest: &str) -> String {
+    let volume = "volumes: [{ name: data, mountPath: /data, size: 16Mi, replicas: 2 }]";
+    manifest.replace("resources:", &format!("{volume}\n        resources:"))
+}
+
+/// Returns the node of the first task.
+fn start(cluster: &Cluster, manifest: &str) -> Result<String> {
+    cluster.import("busybox")?;
+    cluster.apply(manifest)?;
+    Ok(cluster.wait_running(TASK)?.node)
+}
+
+fn other_than(cluster: &Cluster, node: &str) -> Result<String> {
+    cluster.node_names().into_iter().find(|other| other != node).context("the cluster has one node")
+}
+
+fn pid(cluster: &Cluster) -> Result<i32> {
+    cluster.processes_of(TASK)?.into_values().flatten().next().context("the task has no process")
+}
+
+fn named_command(message: &str) -> Result<String> {
+    let command = message.split_once("run `").and_then(|(_, rest)| rest.split_once('`'));
+    Ok(command.with_context(|| format!("no way out in {message:?}"))?.0.into())
+}
+
+fn wait_until_thawed(pid: i32) -> Result<()> {
+    wait::until("the task to run", WAIT_TIMEOUT, || Ok((!process::is_set_to_freeze(pid)).then_some(())))
+}
+
+fn wait_until_gone_from(cluster: &Cluster, node: &str) -> Result<()> {
+    wait::until_ok("the task to be ready elsewhere", WAIT_TIMEOUT, || {
+        let task = cluster.task(TASK)?;
+        ensure!(task.ready && task.node != node, "{task:?}");
+        Ok(())
+    })
+}
+
+fn wait_until_healthy(cluster: &Cluster) -> Result<()> {
+    wait::until_ok("the cluster to be healthy", WAIT_TIMEOUT, || {
+        cluster.ctl(&["cluster", "status"]).map(drop)
+    })
+}
