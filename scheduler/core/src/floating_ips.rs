@@ -20,7 +20,8 @@ pub fn holders(state: &State) -> BTreeMap<Ipv4Addr, &TaskId> {
     state.tasks().values().filter_map(|task| Some((task.floating_ip?.address, &task.id))).collect()
 }
 
-/// Chooses the floating IP with which a task starts, preferring the one that it has.
+/// Chooses the floating IP with which a task starts, preferring the one that it has or had. Those that
+/// other tasks have given up come last.
 ///
 /// # Errors
 /// Why the task can't have one now.
@@ -31,10 +32,23 @@ pub(crate) fn choose(
 ) -> Result<Option<FloatingIp>, String> {
     let Some(request) = &spec.floating_ip else { return Ok(None) };
     let (candidates, holders) = (candidates(state, &task.workload, request)?, holders(state));
-    let held_by = |holder| candidates.iter().find(|ip| holders.get(&ip.address).copied() == holder);
-    held_by(Some(task)).or_else(|| held_by(None)).map(|ip| Some(*ip)).ok_or_else(|| match request {
-        FloatingIpRequest::Address(address) => format!("{address} is still in use by another task"),
-        FloatingIpRequest::Auto | FloatingIpRequest::Pool(_) => "all addresses are in use".into(),
+    if let Some(own) = candidates.iter().find(|ip| holders.get(&ip.address) == Some(&task)) {
+        return Ok(Some(*own));
+    }
+
+    let released = &state.tables().released_floating_ips;
+    let rank = |ip: &&FloatingIp| {
+        let position = released.iter().position(|(address, _)| *address == ip.address);
+        (position.is_none_or(|position| released[position].1 != *task), position)
+    };
+    let mut free = candidates.iter().filter(|ip| !holders.contains_key(&ip.address)).peekable();
+    let network = free.peek().map(|ip| ip.network);
+
+    free.filter(|ip| Some(ip.network) == network).min_by_key(rank).map(|ip| Some(*ip)).ok_or_else(|| {
+        match request {
+            FloatingIpRequest::Address(address) => format!("{address} is still in use by another task"),
+            FloatingIpRequest::Auto | FloatingIpRequest::Pool(_) => "all addresses are in use".into(),
+        }
     })
 }
 

@@ -70,7 +70,7 @@ impl<'a> Site<'a> {
         let values = self.tls_secret().and_then(|id| self.state.secret(&id)).map(|secret| &secret.values);
         let fingerprints: Vec<u64> =
             values.into_iter().flatten().map(|(_, value)| value.fingerprint).collect();
-        digest_of(&(routes, fingerprints))
+        digest_of(&(routes, fingerprints, published_ports(self.state)))
     }
 
     /// What the leader has recorded about the host.
@@ -125,6 +125,13 @@ const NOT_ENABLED: &str = "the cluster has no ingress; run `clusterctl ingress e
 /// The workload that runs Caddy, if the ingress is enabled.
 pub fn workload(state: &State) -> Option<&Workload> {
     state.workload(&ingress::WORKLOAD.parse().ok()?).filter(|workload| !workload.deleting)
+}
+
+/// The node ports for HTTP and HTTPS, unless the ingress has a floating IP.
+fn published_ports(state: &State) -> [Option<u16>; 2] {
+    [80, 443].map(|port| {
+        workload(state)?.spec.template.container().ports.iter().find(|one| one.port == port)?.publish
+    })
 }
 
 /// The task that runs Caddy, if it is ready.

@@ -65,6 +65,7 @@ use keepers::KeeperIndex;
 use progress::ReconcileIndex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use usage::AllocationIndex;
 
@@ -96,6 +97,8 @@ pub struct StateTables {
     pub(crate) maintenance: Option<Arc<Maintenance>>,
     pub(crate) volumes: Volumes,
     pub(crate) service_addresses: AddressPool,
+    /// The floating IPs that tasks gave up most recently, oldest first. DNS may still point at them.
+    pub(crate) released_floating_ips: Arc<Vec<(Ipv4Addr, TaskId)>>,
     /// Secrets of all kinds (including configs), keyed by `KIND/NAME`.
     pub(crate) secrets: OrdMap<String, Secret>,
     /// Declarative objects of all kinds, keyed by `KIND/NAME`.
@@ -149,6 +152,7 @@ impl State {
             maintenance: None,
             volumes: Volumes::default(),
             service_addresses: AddressPool::new(cidr.services()),
+            released_floating_ips: Arc::default(),
             secrets: OrdMap::new(),
             objects: objects::initial(),
             events: EventLog::default(),

@@ -38,7 +38,56 @@ pub(super) struct Node<'a> {
 pub(super) fn render(node: &Node<'_>, rules: &FirewallRules) -> String {
     let emptied =
         ["bridge", "ip"].map(|family| format!("table {family} dray {{ }}\ndelete table {family} dray\n"));
-    emptied.concat() + &bridge(node, rules) + &filter(node, rules) + &nat(node, rules) + &probes(node)
+    [
+        emptied.concat(),
+        bridge(node, rules),
+        floating_replies(node, rules),
+        filter(node, rules),
+        nat(node, rules),
+        probes(node),
+    ]
+    .concat()
+}
+
+/// Renders the chains that make a UDP reply come from the floating IP that a client in the cluster has asked.
+/// A server on the wildcard address answers such a client from its task's address.
+fn floating_replies(node: &Node<'_>, rules: &FirewallRules) -> String {
+    let mut pairs = Vec::new();
+    for (address, floating) in &rules.floating {
+        if floating.ports.iter().any(|(transport, _)| *transport == Transport::Udp) {
+            pairs.push(format!("{} : {address}", floating.task));
+        }
+    }
+    if pairs.is_empty() {
+        return String::new();
+    }
+
+    let pairs = pairs.join(", ");
+    let range = node.spec.overlay.trunc();
+    format!(
+        r#"
+table bridge dray {{
+    map floating_of {{ type ipv4_addr : ipv4_addr; elements = {{ {pairs} }} }}
+    set asked {{ type ether_addr . inet_service . ipv4_addr . inet_service; flags dynamic,timeout; timeout 2m; }}
+    set fragmented {{ typeof ip saddr . ip daddr . ip id; flags dynamic,timeout; timeout 1s; }}
+
+    chain floating_requests {{
+        type filter hook output priority 10; policy accept;
+        ip saddr {range} ip daddr . meta l4proto . th dport @floating_ports update @asked {{ ether daddr . udp dport . ip saddr . udp sport }}
+    }}
+
+    chain floating_replies {{
+        type filter hook prerouting priority -100; policy accept;
+        ip protocol != udp accept
+        ip frag-off & 0x1fff != 0 ip saddr . ip daddr . ip id @fragmented ip saddr set ip saddr map @floating_of
+        ip frag-off & 0x1fff != 0 accept
+        ether saddr . udp sport . ip daddr . udp dport != @asked accept
+        ip frag-off & 0x2000 != 0 update @fragmented {{ ip saddr . ip daddr . ip id }}
+        ip saddr set ip saddr map @floating_of
+    }}
+}}
+"#
+    )
 }
 
 /// Renders the chains that catch the packets of [`crate::probe`] after all other firewalls.

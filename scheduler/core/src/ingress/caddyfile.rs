@@ -17,6 +17,13 @@ const SECTION_MARK: &str = "# section ";
 /// The name of the section with the global options. It sorts before every host's, as Caddy requires.
 pub const OPTIONS: &str = "(options)";
 const STATUS: &str = "(status)";
+/// Caddy would answer other hosts with an empty 200, also a known one with a trailing dot.
+const OTHER_HOSTS: &str = r"https:// {
+	@dot header_regexp dot Host ^([\w.-]+)\.(:\d+)?$
+	redir @dot https://{re.dot.1}{re.dot.2}{uri} 308
+	respond 404
+}
+";
 
 /// The sections of a Caddyfile, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -42,7 +49,7 @@ impl Caddyfile {
 
     pub fn render(&self) -> String {
         let status = format!(
-            ":{STATUS_PORT} {{\n\trespond /healthz 200\n\trespond {} 200\n\trespond 404\n}}\n",
+            ":{STATUS_PORT} {{\n\trespond /healthz 200\n\trespond {} 200\n\trespond 404\n}}\n{OTHER_HOSTS}",
             self.status_path()
         );
         let all = self.0.iter().map(|(name, body)| (name.as_str(), body)).chain([(STATUS, &status)]);
@@ -84,7 +91,24 @@ impl Site<'_> {
             let exact = if prefix.is_empty() { "/" } else { prefix };
             let _ = write!(text, "\t@route{i} path {exact} {prefix}/*\n\thandle @route{i} {{\n{body}\t}}\n");
         }
-        text + "\thandle {\n\t\trespond 404\n\t}\n}\n"
+        text + "\thandle {\n\t\trespond 404\n\t}\n}\n" + &self.redirect().unwrap_or_default()
+    }
+
+    /// Renders the redirect to an HTTPS port other than 443. A client that hasn't named the HTTP port comes
+    /// through a router, which is taken to forward port 443 too.
+    fn redirect(&self) -> Option<String> {
+        let [http, https] = super::published_ports(self.state);
+        let https = https.filter(|port| *port != 443 && self.tls() != TlsMode::None)?;
+        let direct = match http? {
+            80 => "*".into(),
+            port => format!("*:{port}"),
+        };
+
+        Some(format!(
+            "http://{} {{\n\t@direct header Host {direct}\n\tredir @direct https://{{host}}:{https}{{uri}} 308\n\
+             \tredir https://{{host}}{{uri}} 308\n}}\n",
+            self.host
+        ))
     }
 }
 
@@ -101,7 +125,8 @@ pub fn has_its_backends(state: &State, section: &str) -> bool {
 ///
 /// Caddy asks DNS for the ready tasks, so that a task's start or stop needs no reload. If there is none, it tries the
 /// service IP until one is ready. It does so too while the agent restarts, because a query over TCP is then
-/// refused at once. Without `stream_close_delay`, a reload would close every WebSocket.
+/// refused at once. Without `stream_close_delay`, a reload would close every WebSocket. A task that is
+/// frozen or cut off delays a request by `dial_timeout`.
 fn handler(workload: &Workload, route: &IngressRoute, resolver: Ipv4Addr) -> String {
     let mut text = format!("{}\n", route.directives);
     if route.strip_prefix && !prefix(route).is_empty() {
@@ -116,9 +141,9 @@ fn handler(workload: &Workload, route: &IngressRoute, resolver: Ipv4Addr) -> Str
     };
     let name = namespace::absolute(workload.name.as_str(), dray_model::ingress::NAMESPACE);
     let fallback = workload.service_ip.map(|address| format!("{address}:{port} ")).unwrap_or_default();
-    let transport = match route.protocol {
+    let versions = match route.protocol {
         BackendProtocol::Http => "",
-        BackendProtocol::Grpc => "\ttransport http {\n\t\tversions h2c\n\t}\n",
+        BackendProtocol::Grpc => "\t\tversions h2c\n",
     };
     let policy = match workload.spec.session_affinity {
         SessionAffinity::None => "",
@@ -128,7 +153,8 @@ fn handler(workload: &Workload, route: &IngressRoute, resolver: Ipv4Addr) -> Str
     format!(
         "{text}reverse_proxy {fallback}{{\n\tdynamic a tasks.{name}. {port} {{\n\t\trefresh {refresh_ms}ms\n\t\tversions ipv4\n\
          \t\tresolvers tcp/{resolver}:53\n\t}}\n{policy}\
-         \tlb_try_duration 30s\n\tlb_try_interval 100ms\n\tstream_close_delay 87600h\n{transport}}}"
+         \tlb_try_duration 30s\n\tlb_try_interval 100ms\n\tstream_close_delay 87600h\n\
+         \ttransport http {{\n\t\tdial_timeout 500ms\n{versions}\t}}\n}}"
     )
 }
 

@@ -242,6 +242,9 @@ impl State {
         if let Some(old) = &old {
             self.usage.drop_task(&self.tables, old);
             self.progress.drop_task(&self.tables, old);
+            if old.floating_ip != task.floating_ip {
+                self.release_floating_ip(old);
+            }
         }
         let old_devices = old.as_ref().map(|old| old.devices).unwrap_or_default();
         self.usage.devices.update(&task.id, old_devices, task.devices);
@@ -284,10 +287,23 @@ impl State {
         self.restoring.remove(id);
         self.usage.devices.update(id, task.devices, DeviceRange::default());
         self.tables.addresses.release(task.ip);
+        self.release_floating_ip(&task);
         self.tables.grants.retire(id);
         self.prune_templates(&id.workload);
         self.affect_superseded_image_holders();
         self.changes.push(Change::Task(id.clone()));
+    }
+
+    fn release_floating_ip(&mut self, task: &Task) {
+        const REMEMBERED_MAX: usize = 256;
+
+        let Some(ip) = task.floating_ip else { return };
+        let released = Arc::make_mut(&mut self.tables.released_floating_ips);
+        released.retain(|(address, _)| *address != ip.address);
+        released.push((ip.address, task.id.clone()));
+        if released.len() > REMEMBERED_MAX {
+            released.remove(0);
+        }
     }
 
     /// Creates or updates a node.
