@@ -27,6 +27,9 @@ if command -v ip >/dev/null && command -v perl >/dev/null; then
     check_kernel
     check_limits
 fi
+if ! grep -qw tracefs /proc/filesystems || grep -qsF '[confidentiality]' /sys/kernel/security/lockdown; then
+    note "no tracefs: mounted volumes can't be migrated, replicated or backed up; boot with lockdown=integrity"
+fi
 # The agent lists its failing probes in its run directory.
 if [[ -r ${1-}/failing-probes ]]; then
     while read -r failure; do problem "$failure"; done <"$1/failing-probes"

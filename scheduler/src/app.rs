@@ -97,7 +97,11 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     );
     background.spawn(Backups { cluster: cluster.clone(), api, dirs: config.backup_dirs.clone() }.run());
     background.spawn(IngressController { cluster: cluster.clone(), agents: agents.clone() }.run());
-    background.spawn(state_backup::run(cluster.clone(), config.state_backup.clone()));
+    background.spawn(state_backup::run(
+        cluster.clone(),
+        config.state_backup.clone(),
+        config.data_dir.clone(),
+    ));
     let planning = config.planning();
     background.spawn(Leader { cluster: cluster.clone(), sessions, transfers, agents, planning, pull }.run());
     tracing::info!(id = config.id, listen = %config.listen, "serving");

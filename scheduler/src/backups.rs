@@ -23,6 +23,8 @@ use tokio_util::task::AbortOnDropHandle;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a node or a repository may make no progress.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
+/// A slower backup fails, because the others to its repository wait for it.
+const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 /// Timeout for deleting expired backups, which may rewrite much of the repository.
 const PRUNE_TIMEOUT: Duration = Duration::from_hours(6);
 const ERROR_BYTES_MAX: usize = 512;
@@ -108,7 +110,9 @@ impl Backups {
         if let Some(taken_ms) = recent {
             result.success_ms = taken_ms;
         } else {
-            result.size_bytes = self.save(&repository, &group, backup.size_bytes).await?;
+            let limit = IDLE_TIMEOUT + Duration::from_secs(backup.size_bytes / BYTES_PER_SECOND_MIN);
+            let saved = timeout(limit, self.save(&repository, &group, backup.size_bytes)).await;
+            result.size_bytes = saved.context("the node or the repository is too slow")??;
             result.success_ms = now_ms;
         }
         result.repository.clone_from(&spec.repository);

@@ -58,11 +58,18 @@ pub struct StateBackup {
     pub interval: Duration,
     /// Number of files to keep. Zero disables the backups.
     pub keep: usize,
+    /// A shell command that copies each backup and the audit log off the machine.
+    pub copy_command: Option<String>,
 }
 
 impl Default for StateBackup {
     fn default() -> StateBackup {
-        StateBackup { dir: "backups".into(), interval: Duration::from_secs(3600), keep: 48 }
+        StateBackup {
+            dir: "backups".into(),
+            interval: Duration::from_secs(3600),
+            keep: 48,
+            copy_command: None,
+        }
     }
 }
 

@@ -81,6 +81,20 @@ impl SessionService {
         if self.cluster.handle().status().is_leader { Ok(()) } else { Err(self.cluster.not_leader()) }
     }
 
+    /// Refuses another boot of a node while the known one is alive.
+    fn check_not_cloned(&self, name: &NodeName, info: &NodeInfo) -> Result<(), Status> {
+        let is_other_boot = self
+            .cluster
+            .handle()
+            .view(|state| state.node(name).is_some_and(|node| node.info.boot_id != info.boot_id));
+        if is_other_boot && self.sessions.is_connected(name) {
+            return Err(Status::unavailable(format!(
+                "another machine is running as {name}; if this one is its clone, run `clusterctl leave` here"
+            )));
+        }
+        Ok(())
+    }
+
     /// Records what a node claims, if that is new. Fails if its key was revoked.
     async fn record_claims(&self, name: &NodeName, key: &str, info: &NodeInfo) -> Result<(), Status> {
         if let Some(change) = self.cluster.handle().view(|state| state.trust().plan_claim(name, key, info)) {
@@ -183,6 +197,7 @@ impl session_service_server::SessionService for SessionService {
             self.record_held_node(&name, report).await?;
         }
         self.admit(&name, seen).await?;
+        self.check_not_cloned(&name, &info)?;
         self.record_claims(&name, &key, &info).await?;
         let Attachment { session, cluster_version, welcome, signals } =
             self.register(&name, info, protocol).await?;

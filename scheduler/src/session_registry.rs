@@ -43,7 +43,7 @@ struct Term {
 #[derive(Debug)]
 struct OpenSession {
     /// Dropping this sender tells the node agent's session to end.
-    _end_on_drop: oneshot::Sender<()>,
+    end_on_drop: oneshot::Sender<()>,
     /// Notified when the node's assignment (everything that it must run and know) may have changed.
     changed: Arc<Notify>,
     /// The agent's protocol version.
@@ -145,7 +145,7 @@ impl SessionRegistry {
         let changed = Arc::new(Notify::new());
         term.sessions.insert(
             node.clone(),
-            OpenSession { _end_on_drop: ends, changed: changed.clone(), protocol, catalog_index: 0 },
+            OpenSession { end_on_drop: ends, changed: changed.clone(), protocol, catalog_index: 0 },
         );
         Some(SessionSignals { ended, changed })
     }
@@ -193,6 +193,13 @@ impl SessionRegistry {
         let term = self.term.lock();
         let index = |node: &Node| term.sessions.get(&node.name).map_or(0, |open| open.catalog_index);
         state.ready_nodes().filter(|node| !node.silent).map(index).min().unwrap_or(0)
+    }
+
+    /// Whether a node has an open session, in which heartbeats arrive.
+    pub fn is_connected(&self, node: &NodeName) -> bool {
+        let term = self.term.lock();
+        term.sessions.get(node).is_some_and(|open| !open.end_on_drop.is_closed())
+            && term.tracker.as_ref().is_some_and(|tracker| tracker.is_beating(node, self.now_ms()))
     }
 
     /// Records a node's heartbeat.

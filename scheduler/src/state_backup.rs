@@ -15,6 +15,7 @@ use tokio::task::spawn_blocking;
 
 /// Interval between checks whether a backup is due, and so between retries.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
+const COPY_TIMEOUT: Duration = Duration::from_mins(10);
 const EXTENSION: &str = ".backup";
 
 /// Returns a backup file of this scheduler's state. Blocks for as long as a Raft snapshot takes.
@@ -56,15 +57,18 @@ fn summarize(state: &State) -> Option<Summary> {
 }
 
 /// Writes the scheduled backups. Never returns, unless they are disabled.
-pub async fn run(cluster: Cluster, settings: StateBackup) {
+pub async fn run(cluster: Cluster, settings: StateBackup, data_dir: PathBuf) {
     if settings.keep == 0 {
         return;
     }
+
+    let mut copied = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL.min(settings.interval)).await;
-        let (own, settings) = (cluster.clone(), settings.clone());
-        let written = spawn_blocking(move || write_if_due(&own, &settings)).await;
-        let error = written.unwrap_or_else(|error| Err(error.into())).err().map(|error| format!("{error:#}"));
+        let error = back_up(&cluster, &settings, &data_dir, &mut copied)
+            .await
+            .err()
+            .map(|error| format!("{error:#}"));
         if let Some(error) = &error {
             tracing::error!("failed to back up the cluster's state: {error}");
         }
@@ -72,7 +76,36 @@ pub async fn run(cluster: Cluster, settings: StateBackup) {
     }
 }
 
-fn write_if_due(cluster: &Cluster, StateBackup { dir, interval, keep }: &StateBackup) -> Result<()> {
+/// Writes a backup if one is due, and copies the newest unless it is `copied`.
+async fn back_up(
+    cluster: &Cluster,
+    settings: &StateBackup,
+    data_dir: &Path,
+    copied: &mut Option<PathBuf>,
+) -> Result<()> {
+    let owned = (cluster.clone(), settings.clone());
+    spawn_blocking(move || write_if_due(&owned.0, &owned.1)).await??;
+
+    if let Some(command) = &settings.copy_command
+        && let Some((_, newest)) = list(&settings.dir, &prefix(cluster))?.pop()
+        && copied.as_ref() != Some(&newest)
+    {
+        copy(command, &newest, data_dir).await.context("`copy_command` failed; see the scheduler's log")?;
+        *copied = Some(newest);
+    }
+    Ok(())
+}
+
+async fn copy(script: &str, backup: &Path, data_dir: &Path) -> Result<()> {
+    let mut command = tokio::process::Command::new("sh");
+    command.args(["-c", script]).env("DRAY_BACKUP", backup).current_dir(data_dir).kill_on_drop(true);
+
+    let status = tokio::time::timeout(COPY_TIMEOUT, command.status()).await??;
+    anyhow::ensure!(status.success(), "{status}");
+    Ok(())
+}
+
+fn write_if_due(cluster: &Cluster, StateBackup { dir, interval, keep, .. }: &StateBackup) -> Result<()> {
     // A state on hold may be outdated, and must not displace better backups.
     if cluster.handle().view(|state| state.identity().cluster().is_none() || state.identity().is_on_hold()) {
         return Ok(());

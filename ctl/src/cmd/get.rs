@@ -214,6 +214,12 @@ async fn show(
         out.note(none_found(client, target.kind.plural(), scope).await);
     }
     out.objects(&objects, style, target.names.len() == 1)?;
+    if let Some(Object::Task(task)) = objects
+        .iter()
+        .find(|one| matches!(one, Object::Task(task) if task.node_silent && !task.message.is_empty()))
+    {
+        out.warning(&task.message);
+    }
     Ok(code)
 }
 

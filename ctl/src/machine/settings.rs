@@ -3,6 +3,8 @@
 use anyhow::{Context as _, Result, ensure};
 use dray_model::NodeName;
 use dray_model::installed::{AGENT_PORT, SCHEDULER_PORT};
+use dray_model::node::COMMON_SETTINGS;
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::str::FromStr;
 use toml::{Table, Value};
@@ -89,6 +91,16 @@ impl Settings {
     }
 }
 
+/// Adds the settings that all nodes have in common to a new node's own.
+pub(super) fn inherit(common: &BTreeMap<String, u32>, own: &Table) -> Result<Table> {
+    let mut table = Table::new();
+    for (key, value) in COMMON_SETTINGS.iter().filter_map(|key| common.get_key_value(*key)) {
+        merge(&mut table, &format!("{key} = {value}").parse()?);
+    }
+    merge(&mut table, own);
+    Ok(table)
+}
+
 /// Returns the address at which others reach a daemon.
 pub(crate) fn advertised(config: &Table) -> Option<SocketAddr> {
     config.get("advertise").or(config.get("listen"))?.as_str()?.parse().ok()
@@ -127,5 +139,12 @@ mod tests {
         let moved = Settings { address: Some(other), ..settings };
         assert_eq!(moved.node(Some(&old), (&name, other), &[]).unwrap()["listen"], "10.0.0.2:7".into());
         assert!(moved.node(Some(&old), (&"b".parse().unwrap(), other), &[]).is_err());
+    }
+
+    #[test]
+    fn new_node_inherits_only_the_common_settings() {
+        let common = ["first_id", "vxlan.port", "capacity.pids"].map(|key| (key.into(), 7)).into();
+        let config = inherit(&common, &"first_id = 1".parse().unwrap()).unwrap();
+        assert_eq!(config, "first_id = 1\nvxlan.port = 7".parse().unwrap());
     }
 }

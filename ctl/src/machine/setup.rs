@@ -103,7 +103,7 @@ impl<'a> Setup<'a> {
             key = PrivateKey::ensure(&files.key)?;
             joined = self.call(token, &key, None).await;
         }
-        let JoinResponse { schedulers, credentials, labels, scheduler, encrypted } = joined?;
+        let JoinResponse { schedulers, credentials, labels, scheduler, encrypted, common_settings } = joined?;
         let renewal = credentials.context("the cluster sent no certificate")?;
         let credentials = Credentials::new(&renewal.roots, &renewal.certificate, &key.text())?;
         credentials.renew(&renewal)?;
@@ -111,6 +111,9 @@ impl<'a> Setup<'a> {
         write(&files.key.with_file_name(CLUSTER_ID_FILE), token.cluster_id())?;
 
         let mut config = self.node_config(&schedulers)?;
+        if self.machine.node.is_none() {
+            config = super::settings::inherit(&common_settings, &config)?;
+        }
         if !labels.is_empty() {
             config.entry("labels").or_insert(labels.into());
         }

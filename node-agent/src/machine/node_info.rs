@@ -8,6 +8,7 @@ use container_checkpoint::dirty::TrackingEngine as Tracking;
 use container_checkpoint::preflight::cpu;
 use dray_model::CpuFeatures;
 use dray_model::migration::TrackingEngine;
+use dray_model::node::COMMON_SETTINGS;
 use dray_model::node::{Capabilities, NodeInfo};
 use dray_model::resources::ResourceAmounts;
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,6 +49,11 @@ pub(crate) fn about(config: &Config, bounds: &NodeLimits, criu: &str, cgroup: &s
             shares: BTreeMap::new(),
             firewall: has_firewall(),
             public_key: String::new(),
+            common_settings: COMMON_SETTINGS
+                .map(String::from)
+                .into_iter()
+                .zip([config.first_id, config.vxlan.vni, config.vxlan.port.into()])
+                .collect(),
             mtu: 0,
             addresses: Vec::new(),
             allows_commands: config.maintenance.allow_commands,

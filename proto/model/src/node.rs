@@ -254,7 +254,13 @@ pub struct Capabilities {
     /// `host_paths` only while it is mounted.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub shares: BTreeMap<String, String>,
+    /// The values of [`COMMON_SETTINGS`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub common_settings: BTreeMap<String, u32>,
 }
+
+/// The keys of `node-agent.toml` that must be the same on all nodes.
+pub const COMMON_SETTINGS: [&str; 3] = ["first_id", "vxlan.vni", "vxlan.port"];
 
 impl Capabilities {
     /// Returns the share that the node's running tasks have at a path, also after an unmount.

@@ -4,11 +4,15 @@ use crate::environment::{self, Environment};
 use crate::error::BackupError;
 use crate::snapshots::{BackupGroup, ResticSnapshot, RetentionPolicy, Volumes};
 use dray_linux::clock::unix_ms;
+use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::process::Stdio;
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 /// The restic host name that distinguishes Dray's backups from others in the repository.
@@ -22,6 +26,7 @@ const ERROR_BYTES_MAX: u64 = 1 << 20;
 const JSON_VALUES_MAX: usize = 2 << 20;
 /// Limits a confined restic's memory, which a repository's key file or index could otherwise exhaust.
 const MEMORY_LIMIT: &str = "--data=4294967296";
+const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The variables that a confined restic inherits.
 const INHERITED: [&str; 6] = ["PATH", "TMPDIR", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "SSL_CERT_FILE"];
 
@@ -135,8 +140,10 @@ impl Repository {
 
     async fn run(&self, arguments: &[&str]) -> Result<Vec<u8>> {
         let (restic, output) = self.read(arguments)?;
-        let output = read_up_to(output, OUTPUT_BYTES_MAX).await;
-        restic.wait().await.map(|()| output)
+        let (sender, receiver) = oneshot::channel();
+        tokio::spawn(restic.finish(output, sender));
+
+        receiver.await.map_err(|error| failed("wait for restic", error))?
     }
 
     fn read(&self, arguments: &[&str]) -> Result<(Restic, ChildStdout)> {
@@ -186,6 +193,23 @@ impl Repository {
 }
 
 impl Restic {
+    /// Sends restic's output. If nobody waits for that anymore, interrupts restic, so that it removes its lock.
+    async fn finish(mut self, output: ChildStdout, mut result: oneshot::Sender<Result<Vec<u8>>>) {
+        let mut output = pin!(read_up_to(output, OUTPUT_BYTES_MAX));
+        tokio::select! {
+            bytes = &mut output => drop(result.send(self.wait().await.map(|()| bytes))),
+            () = result.closed() => self.interrupt().await,
+        }
+    }
+
+    async fn interrupt(&mut self) {
+        let pid = self.child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+        if pid.is_some_and(|pid| kill_process(pid, Signal::INT).is_ok()) {
+            // Afterwards, it is killed.
+            let _ = tokio::time::timeout(INTERRUPT_TIMEOUT, self.child.wait()).await;
+        }
+    }
+
     /// Waits for restic to exit.
     ///
     /// # Errors

@@ -148,6 +148,13 @@ impl LivenessTracker {
         }
     }
 
+    /// Whether a node has missed fewer than three heartbeats.
+    pub fn is_beating(&self, node: &NodeName, now_ms: u64) -> bool {
+        self.sessions
+            .get(node)
+            .is_some_and(|session| now_ms < session.last_heartbeat_ms + 3 * self.timing.heartbeat_ms)
+    }
+
     /// Records a node's heartbeat in an agent session that started under this leader.
     pub fn heartbeat(
         &mut self,

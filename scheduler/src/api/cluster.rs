@@ -47,6 +47,7 @@ impl ClusterService for Api {
         &self,
         request: Request<wire::BootstrapClusterRequest>,
     ) -> RpcResult<wire::BootstrapClusterResponse> {
+        self.check_is_local()?;
         Ok(Response::new(self.bootstrap(request.into_inner()).await?))
     }
 

@@ -63,6 +63,9 @@ impl JoinService for Joins {
         let oldest = state.nodes().values().min_by_key(|one| one.registered_ms);
         Ok(Response::new(JoinResponse {
             encrypted: oldest.is_some_and(|one| !one.info.capabilities.public_key.is_empty()),
+            common_settings: oldest
+                .map(|one| one.info.capabilities.common_settings.clone())
+                .unwrap_or_default(),
             schedulers: addresses(&state),
             credentials: Renewer::without_certificate(Peer::Node(node), key).next(cluster)?,
             labels,

@@ -3,9 +3,12 @@
 use super::Api;
 use super::error::invalid;
 use super::stream::ResponseStream;
+use crate::auth::denied;
+use crate::auth::user::Credential;
 use crate::raft::error::{InitializeError, ReadError};
 use crate::state_backup;
 use bytes::Bytes;
+use dray_model::Node;
 use dray_model::{ClusterId, LogMismatch};
 use dray_proto::connect::ExpectedPeer;
 use dray_proto::internal::VoterStatus;
@@ -14,6 +17,7 @@ use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use futures::future::join_all;
 use futures::stream;
+use scheduler_core::State;
 use scheduler_core::membership::Members;
 use std::net::SocketAddr;
 use tokio::task::spawn_blocking;
@@ -21,6 +25,8 @@ use tonic::{Status, Streaming};
 use wire::restore_cluster_request::Message;
 
 const CHUNK_BYTES: usize = 1 << 20;
+/// How many nodes a restore asks for their certificates.
+const NODES_ASKED: usize = 16;
 /// Maximum size of a backup file, which is held in memory.
 const BACKUP_BYTES_MAX: usize = 1 << 30;
 
@@ -53,10 +59,12 @@ impl Api {
                 self.cluster.id()
             )));
         }
+        self.check_is_local()?;
         let (cluster, mut file) = (self.cluster.clone(), receive(messages).await?);
         let opened = blocking(move || state_backup::open(&cluster, &mut file)).await;
         let (summary, backup) = opened.map_err(|why| Reason::BackupUnusable.status(why))?;
         self.check_nodes_belong_to(summary.cluster)?;
+        self.check_key_is_current(&backup.state).await?;
         self.check_members_are_gone(backup.state.members(), summary.cluster).await?;
         self.audit_without_leader(start.validate_only).await?;
         let removed_schedulers = self.others(backup.state.members());
@@ -66,6 +74,34 @@ impl Api {
         }
         let (cluster_id, backup_time) = (summary.cluster.to_string(), from_ms(summary.created_ms));
         Ok(wire::RestoreClusterResponse { cluster_id, backup_time, removed_schedulers })
+    }
+
+    /// A scheduler without data doesn't know which users were revoked, so only its own machine may give it some.
+    pub(super) fn check_is_local(&self) -> Result<(), Status> {
+        let is_remote = self.caller.as_ref().is_some_and(|caller| *caller.credential() != Credential::Socket);
+        if is_remote && self.cluster.handle().cluster_id().is_none() {
+            return Err(denied(
+                "this scheduler has no data, so it knows no users; run the command as root on its machine",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Refuses a cluster key that the nodes have replaced since the backup.
+    async fn check_key_is_current(&self, backup: &State) -> Result<(), Status> {
+        let has_other_ca = async |node: &Node| {
+            let channel = self.cluster.peers().connect(node.info.peer_address, ExpectedPeer::AnyNode).ok()?;
+            // An agent doesn't serve this call, but the handshake is enough.
+            let error = self.cluster.fetch_status(channel).await.err()?;
+            dray_proto::tls::is_from_other_ca(&error).then(|| node.name.clone())
+        };
+
+        let answers = join_all(backup.nodes().values().take(NODES_ASKED).map(has_other_ca)).await;
+        match answers.into_iter().flatten().next() {
+Some(node) => Err(Reason::RecoveryRefused.status(format!("this scheduler's cluster key hasn't signed the certificate of {node}; set the scheduler up with the \
+                 newest key, or stop the agents if that is lost (docs/recovery.md)"))),
+None => Ok(()),
+}
     }
 
     /// Refuses the backup of a cluster that none of the connecting nodes belongs to.

@@ -106,7 +106,7 @@ impl Kind for wire::Task {
             pause_requested: task.paused,
             paused: observed.paused,
             pinned: state.is_daemon_task(task),
-            node_silent: state.node_of(task).is_some_and(|node| node.silent),
+            node_silent: state.node_of(task).is_some_and(|node| node.silent || state.identity().is_on_hold()),
             migration: text(task.migration.as_ref()),
             transfer_phase: wire::TransferPhase::from(migration_activity(state, task)).into(),
             restore: text(task.restore.as_ref()),

@@ -21,7 +21,7 @@ async fn restore(lab: &TestCluster, id: u64, file: &[u8]) -> Result<wire::Restor
     lab.status(id).await;
     let messages = [Message::Start(Default::default()), Message::Chunk(file.to_vec().into())];
     let requests = messages.map(|message| wire::RestoreClusterRequest { message: Some(message) });
-    ClusterServiceClient::new(lab.admin(id))
+    ClusterServiceClient::new(lab.root(id))
         .restore_cluster(tokio_stream::iter(requests))
         .await
         .map(Response::into_inner)
@@ -109,7 +109,8 @@ async fn scheduled_backups_are_rotated_and_failures_are_shown() {
     lab.kill(1);
     fs::write(
         &config,
-        fs::read_to_string(&config).unwrap() + "\n[state_backup]\ninterval = \"1s\"\nkeep = 2\n",
+        fs::read_to_string(&config).unwrap()
+            + "\n[state_backup]\ninterval = \"1s\"\nkeep = 2\ncopy_command = 'cp $DRAY_BACKUP copy'\n",
     )
     .unwrap();
     fs::write(&dir, "not a directory").unwrap();
@@ -125,6 +126,19 @@ async fn scheduled_backups_are_rotated_and_failures_are_shown() {
     let files = || dir.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
     let kept = until("the rotation", || async { Some(files()).filter(|files| files.len() == 3) }).await;
     assert!(kept.contains(&dir.join("other.backup")));
+    assert!(lab.data_dir(1).join("copy").exists());
     let newest = kept.iter().filter(|path| !path.ends_with("other.backup")).max().unwrap();
     lab.key.open_backup(&mut fs::read(newest).unwrap()).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn empty_scheduler_takes_no_orders_from_the_network() {
+    let mut lab = TestCluster::prepare(1, 500);
+    lab.run(1);
+    lab.status(1).await;
+
+    let request = wire::BootstrapClusterRequest::default();
+    let refused = ClusterServiceClient::new(lab.admin(1)).bootstrap_cluster(request).await;
+    assert_refused(refused, Reason::PermissionDenied, "as root on its machine");
+    lab.bootstrap(1).await.unwrap();
 }

@@ -140,7 +140,7 @@ impl TestCluster {
 
     /// Sends a bootstrap request to scheduler `id`.
     pub(crate) async fn bootstrap(&self, id: u64) -> Result<wire::BootstrapClusterResponse, Status> {
-        let answer = ClusterServiceClient::new(self.admin(id))
+        let answer = ClusterServiceClient::new(self.root(id))
             .bootstrap_cluster(wire::BootstrapClusterRequest::default())
             .await;
         answer.map(Response::into_inner)
@@ -160,6 +160,12 @@ impl TestCluster {
 
     pub(crate) fn unix_socket(&self, id: u64) -> PathBuf {
         self.path(&format!("api-{id}.sock"))
+    }
+
+    /// Connects to a scheduler's Unix socket.
+    pub(crate) fn root(&self, id: u64) -> Channel {
+        let uri = format!("unix://{}", self.unix_socket(id).display());
+        tonic::transport::Endpoint::from_shared(uri).unwrap().connect_lazy().into()
     }
 
     pub(crate) fn key_file(&self, id: u64) -> PathBuf {

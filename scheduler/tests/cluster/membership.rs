@@ -100,7 +100,7 @@ async fn unsafe_changes_are_refused() {
     assert_refused(lab.add(3, 1).await, Reason::MembershipRefused, "IDs are never reused");
     assert_refused(lab.bootstrap(3).await, Reason::BootstrapRefused, "has contacted this scheduler");
     let force = wire::BootstrapClusterRequest { force: true, validate_only: false };
-    ClusterServiceClient::new(lab.admin(3)).bootstrap_cluster(force).await.unwrap();
+    ClusterServiceClient::new(lab.root(3)).bootstrap_cluster(force).await.unwrap();
     assert_refused(lab.add(3, 1).await, Reason::MembershipRefused, "belongs to cluster");
 
     assert_eq!(lab.remove(2, 2).await.unwrap().voters, 1);

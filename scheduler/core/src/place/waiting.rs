@@ -26,6 +26,9 @@ impl<'a> PendingReasons<'a> {
     /// Returns why a task isn't running: the message from its node, or the reason why it has no node. May be
     /// empty.
     pub fn of(&mut self, task: &'a Task) -> String {
+        if self.state.identity().is_on_hold() {
+            return "the cluster is on hold, so this may be outdated; see `clusterctl cluster resume`".into();
+        }
         if !self.state.is_waiting(task) {
             return unreachable_reason(self.state, task).unwrap_or_else(|| task.observed.message.clone());
         }
