@@ -20,6 +20,8 @@ use tonic::{Code, Status};
 
 /// Interval at which an open call checks that its user still has access.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a call stays open on a scheduler that wouldn't hear of a revocation.
+const LEADERLESS_MAX: Duration = Duration::from_secs(60);
 /// Maximum size of each text in an audit entry that the caller can choose.
 pub const AUDIT_TEXT_BYTES_MAX: usize = 512;
 /// Maximum number of objects in an audit entry, which must fit into a gRPC message.
@@ -126,10 +128,18 @@ impl Caller {
 
     /// Waits until the call must end, and returns why.
     pub async fn revoked(self: Arc<Caller>) -> Status {
+        let mut leaderless = Duration::ZERO;
         loop {
             tokio::time::sleep(RECHECK_INTERVAL).await;
             if let Err(status) = self.recheck() {
                 return status;
+            }
+
+            let is_informed = self.cluster.handle().status().leader.is_some()
+                || self.claim.credential == Credential::Socket;
+            leaderless = if is_informed { Duration::ZERO } else { leaderless + RECHECK_INTERVAL };
+            if leaderless >= LEADERLESS_MAX {
+                return self.cluster.not_leader();
             }
         }
     }

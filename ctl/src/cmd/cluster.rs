@@ -182,5 +182,10 @@ async fn show(format: Format, client: &Client, out: &mut Printer) -> anyhow::Res
     let tasks = object::last_known(client, ObjectKind::Task, "").await?;
     render::status::print(out, &cluster, &nodes, &tasks, style(format))?;
     key::check_copy(&cluster, out);
+    if let Some(at) = cluster.token_expires_at {
+        out.warning(format_args!(
+            "your token expires at {at}; an admin replaces it with `clusterctl token create`"
+        ));
+    }
     Ok(if render::status::is_healthy(&cluster, &nodes) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -27,6 +27,8 @@ pub(crate) struct StatusView<'a> {
     /// The nodes that claim more than an admin has allowed, each with those claims.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     unapproved_nodes: &'a BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    unconnected_nodes: &'a [String],
     key_number: u32,
     /// What a rotation of the cluster key is waiting for.
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -95,6 +97,7 @@ impl<'a> StatusView<'a> {
             hold: status.hold.as_ref().map(|hold| &hold.nodes),
             refused_nodes: refused_nodes(status),
             unapproved_nodes: &status.unapproved_nodes,
+            unconnected_nodes: &status.unconnected_nodes,
             key_number: status.key_number,
             key_rotation: &status.key_rotation,
             cluster_cidr: &status.cluster_cidr,
@@ -289,6 +292,11 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
         let claims = printable(claims, "");
         format!("{node} claims {claims}, which no admin has allowed; if that is right, run `clusterctl node approve {node}`")
     }));
+    for node in view.unconnected_nodes {
+        warnings.push(format!(
+            "{node} has joined, but never connected; start its agent, or run `clusterctl node revoke {node}`"
+        ));
+    }
     if !view.key_rotation.is_empty() {
         warnings.push(format!("the cluster key is being rotated: {}", view.key_rotation));
     }

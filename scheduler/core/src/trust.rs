@@ -201,6 +201,11 @@ impl Trust {
         (!is_same || !self.is_enrolled(node, key)).then(change)
     }
 
+    /// Returns the machines that have joined, but have never connected.
+    pub fn unconnected(&self) -> impl Iterator<Item = &NodeName> {
+        self.nodes.iter().filter(|(_, one)| one.claims.is_none()).map(|(node, _)| node)
+    }
+
     /// Returns the nodes that claim more than is allowed, each with that excess.
     pub fn unapproved(&self) -> impl Iterator<Item = (&NodeName, String)> {
         let current = self.nodes.iter().filter(|(_, one)| one.idle_since_ms.is_none());

@@ -152,7 +152,8 @@ impl Api {
         let op = Op::Transaction { steps };
         // The pulls may have taken long.
         self.authorize(&[], "").await?;
-        let written = if options.write.validate_only {
+        let is_dry_run = options.write.validate_only;
+        let written = if is_dry_run {
             for (i, workload) in workloads(items) {
                 warnings[i].extend(assume_pulled(&mut state, &workload.spec.template));
             }
@@ -166,10 +167,26 @@ impl Api {
         };
         let mut replies: Vec<_> = order.into_iter().zip(replies).collect();
         replies.sort_by_key(|(i, _)| *i);
+        if is_dry_run {
+            self.audit_guesses(items, &replies).await?;
+        }
         let result =
             |((i, reply), warnings): ((usize, _), _)| self.result(&state, &items[i], reply, warnings);
         let results = replies.into_iter().zip(warnings).map(result).collect::<Result<_, _>>()?;
         Ok((state, results))
+    }
+
+    /// A dry run that leaves a secret unchanged confirms its values.
+    async fn audit_guesses(&self, items: &[Item], replies: &[(usize, Reply)]) -> Result<(), Status> {
+        for (i, reply) in replies {
+            if let Checked::Secret(CheckedSecret { id, .. }) = &items[*i].object
+                && id.kind == SecretKind::Secret
+                && matches!(reply, Reply::Secret { change: WorkloadChange::Unchanged, .. })
+            {
+                self.audit_access(id.to_string(), "Reveal", "a dry run had the same values".into()).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Pulls the image of every container according to its pull policy, each only once.

@@ -27,6 +27,12 @@ impl ClusterService for Api {
                 .unapproved()
                 .map(|(node, claims)| (node.to_string(), claims))
                 .collect(),
+            unconnected_nodes: state.trust().unconnected().map(ToString::to_string).collect(),
+            token_expires_at: self
+                .caller
+                .as_ref()
+                .and_then(|caller| caller.identity().near_expiry_ms(self.cluster.now_ms()))
+                .and_then(from_ms),
             cluster_cidr: state.cidr().to_string(),
             index: state.applied(),
             schedulers: statuses.into_iter().map(|status| render_scheduler(&state, status)).collect(),

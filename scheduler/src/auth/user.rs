@@ -45,6 +45,17 @@ pub enum AuthenticationError {
     Certificate(String),
 }
 
+impl Identity {
+    /// Returns when the user's token expires, if it is time to replace it.
+    pub fn near_expiry_ms(&self, now_ms: u64) -> Option<u64> {
+        const NOTICE_MAX_MS: u64 = 14 * 24 * 3_600_000;
+
+        let (_, token) = self.token.as_ref()?;
+        let notice_ms = NOTICE_MAX_MS.min(token.expires_ms.saturating_sub(token.created_ms) / 5);
+        (token.expires_ms <= now_ms + notice_ms).then_some(token.expires_ms)
+    }
+}
+
 impl Credential {
     /// Parses the value of an `Authorization` header.
     pub fn of_header(header: &str) -> Result<Credential, AuthenticationError> {

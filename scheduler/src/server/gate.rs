@@ -5,7 +5,7 @@
 //! ```
 
 use super::connections::Origin;
-use crate::audit::AuditLog;
+use crate::audit::{AuditLog, Entry, Quota};
 use crate::auth::denied;
 use crate::auth::user::Credential;
 use crate::caller::{Caller, Claim};
@@ -37,12 +37,15 @@ use tonic::{Code, Status};
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of requests that wait for that. Anybody can send them.
 const CATCH_UPS_MAX: usize = 16;
+const REJECTIONS_PER_MINUTE: usize = 10;
 
 #[derive(Clone)]
 pub(super) struct Gate {
     cluster: Cluster,
     log: AuditLog,
     catch_ups: Arc<Semaphore>,
+    /// Held for a while after each audit entry about a stranger, who must not fill the disk.
+    rejections: Arc<Semaphore>,
 }
 
 /// Adds the [`Caller`] to a user's request, or refuses it. Internal services check their callers themselves.
@@ -86,7 +89,12 @@ pub(super) async fn admit(
 
 impl Gate {
     pub(super) fn new(cluster: Cluster, log: AuditLog) -> Gate {
-        Gate { cluster, log, catch_ups: Arc::new(Semaphore::new(CATCH_UPS_MAX)) }
+        Gate {
+            cluster,
+            log,
+            catch_ups: Arc::new(Semaphore::new(CATCH_UPS_MAX)),
+            rejections: Arc::new(Semaphore::new(REJECTIONS_PER_MINUTE)),
+        }
     }
 
     async fn admit(&self, claim: Result<Claim, Status>, origin: &Origin) -> Result<Caller, Status> {
@@ -101,13 +109,34 @@ impl Gate {
             return Ok(caller);
         }
         self.catch_up().await?;
-        let caller = authenticate()?;
+        let caller = authenticate().inspect_err(|status| self.audit_rejection(&claim, status))?;
         origin.trust();
         if let Err(status) = caller.check_call() {
             caller.audit_failure(&status).await;
             return Err(status);
         }
         Ok(caller)
+    }
+
+    fn audit_rejection(&self, claim: &Claim, status: &Status) {
+        let Ok(permit) = self.rejections.clone().try_acquire_owned() else { return };
+        let entry = Entry {
+            scheduler: self.cluster.id(),
+            address: claim.address.map(|address| address.to_string()).unwrap_or_default(),
+            call: claim.call.into(),
+            detail: status.message().into(),
+            error: Reason::Unauthenticated.name().into(),
+            ..Entry::default()
+        };
+
+        let log = self.log.clone();
+        tokio::spawn(async move {
+            if let Err(error) = log.append(entry, Quota::Daily).await {
+                tracing::warn!("{error}");
+            }
+            tokio::time::sleep(Duration::from_mins(1)).await;
+            drop(permit);
+        });
     }
 
     /// Tries to get the latest state, because a token or a role may be newer than this scheduler's.

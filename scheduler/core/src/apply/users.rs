@@ -27,9 +27,28 @@ pub(super) fn delete_token(state: &mut State, name: &str, id: &str) -> OpResult 
     user.status
         .remove(id)
         .ok_or_else(|| Refusal::UnknownObject { key: format!("token/{id} of user {name}") })?;
+
+    let admins: Vec<_> =
+        state.objects().values().filter(|one| is_usable_admin(one, state.clock_ms())).collect();
+    let was_last = matches!(admins[..], [only] if only.definition == user.definition);
+    if was_last && !is_usable_admin(&user, state.clock_ms()) {
+        return Err(Refusal::invalid(
+            "id",
+            format!("is the last credential of any admin; first run `clusterctl token create {name}`"),
+        ));
+    }
+
     state.info(&user.definition.key(), "TokenDeleted", format!("token {id} was revoked"));
     state.put_object(user);
     Ok(Reply::Done)
+}
+
+fn is_usable_admin(object: &StoredObject, now_ms: u64) -> bool {
+    let mut tokens = object.status.values().filter_map(StatusEntry::as_token);
+    object.definition.spec.as_user().is_some_and(|user| {
+        user.grants(Role::Admin, None)
+            && (user.allow_certificate || tokens.any(|token| token.expires_ms > now_ms))
+    })
 }
 
 fn require(state: &State, name: &str) -> Result<StoredObject, Refusal> {
