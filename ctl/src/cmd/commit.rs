@@ -7,6 +7,7 @@ use crate::stream::container::{ContainerArgs, ContainerRef, containers};
 use crate::wait::unless_interrupted;
 use anyhow::Context;
 use dray_client::{Client, RetryPolicy};
+use dray_model::namespace::explicit;
 use dray_proto::v1::{CommitRequest, Image, Task, TaskPhase};
 use std::process::ExitCode;
 
@@ -59,7 +60,9 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     } else {
         Ok(())
     };
-    unpaused.with_context(|| format!("{task} may still be paused; try `clusterctl unpause {task}`"))?;
+    unpaused.with_context(|| {
+        format!("{task} may still be paused; try `clusterctl unpause {}`", explicit(&task))
+    })?;
     let Some(image) = made? else { return Ok(ExitCode::from(EXIT_INTERRUPTED)) };
     image::report(out, vec![image], "committed", args.output)?;
     Ok(ExitCode::SUCCESS)

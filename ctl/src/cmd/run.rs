@@ -17,6 +17,7 @@ use dray_api::Object;
 use dray_api::manifest::Definition;
 use dray_client::{CallError, Client, Selection, WatchEvent};
 use dray_model::ids::TaskId;
+use dray_model::namespace::explicit;
 use dray_model::namespace::{self, qualify};
 use dray_model::resources::{CpuMillis, MemoryBytes};
 use dray_proto::time::duration;
@@ -130,7 +131,8 @@ pub(crate) async fn run(
     let name = qualify(&args.name.clone().unwrap_or_else(|| generate_name(&args.image)), namespace);
     if client.get::<Workload>(&name).await.is_ok() {
         bail_usage!(
-            "workload {name} already exists; choose another --name, or run `clusterctl delete {name}`"
+            "workload {name} already exists; choose another --name, or run `clusterctl delete {}`",
+            explicit(&name)
         );
     }
     if let Err(why) = create(args, &name, client, out).await? {
@@ -240,7 +242,7 @@ async fn remove(client: &Client, name: &str, out: &mut Printer) {
     let how = delete::DeleteOptions { ignore_not_found: true, ..Default::default() };
     if let Err(error) = delete::delete_quietly(client, &target, how).await {
         out.warning(format_args!(
-            "failed to delete workload/{name}, which may still be running (run `clusterctl delete {name}`): {error:#}"
+            "failed to delete workload/{name}, which may still be running (run `clusterctl delete {}`): {error:#}", explicit(&name)
         ));
     }
 }

@@ -123,6 +123,9 @@ pub struct MigrationHistory {
     failures: u32,
     /// How many of `failures` were neither cancelled nor caused by the state of the cluster.
     pub faults: u32,
+    /// Whether a user asked for the last migration.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_manual: bool,
 }
 
 const HOUR_MS: u64 = 3_600_000;
@@ -161,6 +164,11 @@ impl MigrationHistory {
     pub fn urgent_retry_ms(&self) -> Option<u64> {
         let at_ms = if self.failures == 0 { 0 } else { self.at_ms.saturating_add(URGENT_RETRY_MS) };
         (self.failures < URGENT_ATTEMPTS).then_some(at_ms)
+    }
+
+    /// Whether a user has migrated the task within the last hour.
+    pub fn is_placed_by_user(&self, now_ms: u64) -> bool {
+        self.is_manual && now_ms < self.at_ms + HOUR_MS
     }
 
     /// Records that a migration was requested.

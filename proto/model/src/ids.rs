@@ -91,7 +91,7 @@ macro_rules! name {
 
         impl fmt::Display for $type {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.pad(&self.0)
+                crate::namespace::format(&self.0, f)
             }
         }
 
@@ -198,7 +198,7 @@ impl FromStr for TaskId {
 impl fmt::Display for TaskId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (short, suffix) = self.workload.as_str().split_at(self.workload.short().len());
-        f.pad(&format!("{short}-{}{suffix}", self.slot))
+        namespace::format(&format!("{short}-{}{suffix}", self.slot), f)
     }
 }
 

@@ -7,6 +7,7 @@
 
 use crate::resources::{CpuMillis, MemoryBytes};
 use serde::{Deserialize, Serialize};
+use std::fmt;
 
 /// The namespace of everything that names none. It always exists.
 pub const DEFAULT: &str = "default";
@@ -56,6 +57,16 @@ pub fn relative(name: &str, namespace: &str) -> String {
 /// Spells a full name so that it means the same in `namespace`: a name in the default one gets `.default`.
 pub fn absolute(name: &str, namespace: &str) -> String {
     if of(name) == DEFAULT { relative(name, namespace) } else { name.into() }
+}
+
+/// Spells a full name for a suggested command, which may be pasted while any namespace is current.
+pub fn explicit(name: &(impl ToString + ?Sized)) -> String {
+    relative(&name.to_string(), "")
+}
+
+/// Formats a full name. The alternate form, `{name:#}`, is [`explicit`].
+pub(crate) fn format(name: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    if f.alternate() { f.pad(&explicit(name)) } else { f.pad(name) }
 }
 
 /// Splits `db-0.shop/data.1` into `db-0`, `shop` and `/data.1`.

@@ -62,7 +62,7 @@ impl FromStr for VolumeId {
 
 impl fmt::Display for VolumeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&format!("{}/{}", self.task, self.name))
+        crate::namespace::format(&format!("{}/{}", self.task, self.name), f)
     }
 }
 

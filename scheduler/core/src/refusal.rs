@@ -100,7 +100,7 @@ pub enum Refusal {
     /// The scheduler has already rolled back the workload's failed rolling update.
     #[error(
         "the last update of workload {name} failed and was already rolled back to revision {to}; use \
-         `clusterctl rollout undo {name} --to REVISION` to roll back further"
+         `clusterctl rollout undo {name:#} --to REVISION` to roll back further"
     )]
     AlreadyRolledBack { name: WorkloadName, to: u64 },
     /// The rollback target is the current revision, or is not in the revision history.
@@ -129,7 +129,7 @@ pub enum Refusal {
     #[error("task {task} is {phase:?}; only a running task can be migrated")]
     NotRunning { task: TaskId, phase: TaskPhase },
     /// A paused task can't be migrated or checkpointed.
-    #[error("task {task} is paused; run `clusterctl unpause {task}` first")]
+    #[error("task {task} is paused; run `clusterctl unpause {task:#}` first")]
     Paused { task: TaskId },
     #[error("task {task} is {phase:?}; only a running task can be paused")]
     NothingToPause { task: TaskId, phase: TaskPhase },
@@ -142,7 +142,7 @@ pub enum Refusal {
     Blocked { task: TaskId, blocker: String },
     /// A drain has used up its attempts to migrate the task.
     #[error(
-        "gave up after {tries} failed migrations (last error: {failure}); retry with `clusterctl migrate {task}`, or run \
+        "gave up after {tries} failed migrations (last error: {failure}); retry with `clusterctl migrate {task:#}`, or run \
          `clusterctl uncordon {node}` and drain again"
     )]
     DrainRetriesExhausted { task: TaskId, node: NodeName, tries: usize, failure: String },
@@ -258,7 +258,7 @@ pub enum Refusal {
     InvalidAttachTarget { id: VolumeId },
     /// All volumes of a task must be on the same node.
     #[error(
-        "volume {id} is on {node}, but volume {other} of the same task is on {there}; run `clusterctl volume move {id} --to {there}` first"
+        "volume {id} is on {node}, but volume {other} of the same task is on {there}; run `clusterctl volume move {id:#} --to {there}` first"
     )]
     VolumesOnDifferentNodes {
         id: VolumeId,

@@ -13,6 +13,7 @@ use dray_api::Object;
 use dray_client::{Client, Selection};
 use dray_compose::{DependencyCondition, PROJECT_LABEL, Project};
 use dray_model::image::{normalized, pinned};
+use dray_model::namespace::explicit;
 use dray_model::{VolumeId, namespace};
 use dray_proto::status::Reason;
 use dray_proto::v1::{ApplyWorkloadResponse, Image, Namespace, PullPolicy, Volume, Workload};
@@ -121,7 +122,7 @@ pub(crate) async fn check_owner(
                 &format!("workload/{name} already exists and does not belong to this project; choose another name with --project-name"),
             )),
             None if is_own && !is_deleting && !project.inactive.contains(&namespace::short(name)) => out.warning(format_args!(
-                "found orphaned workload/{name}, which is no longer in this project's files; run `clusterctl delete {name}` to remove it"
+                "found orphaned workload/{name}, which is no longer in this project's files; run `clusterctl delete {}` to remove it", explicit(&name)
             )),
             Some(_) | None => {}
         }

@@ -10,6 +10,7 @@ use crate::wait::{WaitFlags, unless_interrupted, with_timeout};
 use anyhow::Context;
 use dray_api::Object as _;
 use dray_client::{Client, request_id};
+use dray_model::namespace::explicit;
 use dray_proto::v1::checkpoint_service_client::CheckpointServiceClient;
 use dray_proto::v1::{Checkpoint, CheckpointPhase, CreateCheckpointRequest};
 use std::ops::ControlFlow;
@@ -100,7 +101,8 @@ async fn follow(
     let over = with_timeout(client, &what, out, async |out| wait_until_finished(client, started, out).await);
     let Some(ended) = unless_interrupted(over).await? else {
         out.note(format_args!(
-            "checkpoint/{name} is still in progress; to cancel it, run `clusterctl checkpoint delete {name}`"
+            "checkpoint/{name} is still in progress; to cancel it, run `clusterctl checkpoint delete {}`",
+            explicit(&name)
         ));
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
@@ -156,7 +158,10 @@ fn summary(out: &mut Printer, checkpoint: &Checkpoint) -> anyhow::Result<()> {
     }
     out.line(format_args!("checkpoint/{name} ready: {task} on {node}, {}", checkpoint_stats(checkpoint)))?;
     if !checkpoint.leave_running {
-        out.note(format_args!("{task} is stopped; to resume it, run `clusterctl checkpoint restore {name}`"));
+        out.note(format_args!(
+            "{task} is stopped; to resume it, run `clusterctl checkpoint restore {}`",
+            explicit(&name)
+        ));
     }
     Ok(())
 }

@@ -56,7 +56,9 @@ fn check_has_ended(state: &State, id: &TaskId, primary: &Node) -> Result<(), Str
     if has_ended && !state.is_fenced(task) {
         Ok(())
     } else if primary.is_responsive() {
-        Err(format!("the task is running on {name}; to move it with its data, run `clusterctl migrate {id}`"))
+        Err(format!(
+            "the task is running on {name}; to move it with its data, run `clusterctl migrate {id:#}`"
+        ))
     } else {
         Err(format!(
             "the task may still be running on {name}; if that machine is off, run `clusterctl node off {name}`"
@@ -169,7 +171,7 @@ pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> O
     if destination.is_some() {
         if !group.is_idle() && group.task().is_some_and(|task| task.desired == DesiredState::Run) {
             return refuse(format!(
-                "is in use; run `clusterctl migrate {} --to {to}` to migrate it with its task",
+                "is in use; run `clusterctl migrate {:#} --to {to}` to migrate it with its task",
                 id.task
             ));
         }

@@ -92,9 +92,11 @@ fn request(
         deadline_ms: None,
     });
     let now_ms = state.clock_ms();
+    let is_manual = state.user().is_some();
     state.edit_task(task, |task| {
         task.migration = Some(id);
         task.migration_history.record_request(now_ms);
+        task.migration_history.is_manual = is_manual;
     });
     state.info(&id, "Requested", message);
     Ok(())

@@ -52,7 +52,7 @@ pub(super) fn record(
         let written = humantime::format_rfc3339_millis(written);
         let message = format!(
             "found an unknown volume or replica on {node}, last written at {written}; check its contents before running \
-             `clusterctl volume attach {id} {first}`"
+             `clusterctl volume attach {id:#} {first:#}`"
         );
         state.warn(&id, "Found", message);
         let (node, created_ms) = (node.clone(), state.clock_ms());

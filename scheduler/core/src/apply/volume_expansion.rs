@@ -59,7 +59,7 @@ pub(super) fn check(state: &State, workload: &Workload, template: &Template) -> 
             let (more, free) = (MemoryBytes(more), MemoryBytes(free >> 20 << 20));
             let (id, node, task) = (&volume.id, &volume.node, &volume.id.task);
             format!(
-                "volume {id} needs {more} more, but {node} has only {free} free; try `clusterctl migrate {task}` to move it to a node with more space"
+                "volume {id} needs {more} more, but {node} has only {free} free; try `clusterctl migrate {task:#}` to move it to a node with more space"
             )
         } else {
             continue;

@@ -314,7 +314,7 @@ fn warnings(
         |(image, present): &(&str, &str)| state.image(image).is_some_and(|now| now.pinned() != *present);
     for (image, _) in images.filter(is_stale).collect::<BTreeSet<_>>() {
         warnings
-            .push(format!("image {image} has changed since this revision was created; run `clusterctl restart {name}` to use the new image"));
+            .push(format!("image {image} has changed since this revision was created; run `clusterctl restart {name:#}` to use the new image"));
     }
     warnings
 }

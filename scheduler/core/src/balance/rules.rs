@@ -146,6 +146,7 @@ fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
     const TRIES: usize = 3;
     let is_calm = |task: &Task| {
         task.migration_history.recent(planner.now_ms) < RECENT_MIGRATIONS_MAX
+            && !task.migration_history.is_placed_by_user(planner.now_ms)
             && !planner.touched.contains(&task.id)
     };
     let mut tasks: Vec<_> = running(planner.state, workload)

@@ -35,8 +35,9 @@ pub(super) fn is_ready(state: &State, task: &Task) -> bool {
 /// Returns the failed `Ready` condition of a task that a checkpoint has stopped.
 pub(super) fn suspension(task: &Task) -> Option<Condition> {
     let name = task.suspended.as_ref()?;
-    let message =
-        format!("was stopped by checkpoint/{name}; to resume it, run `clusterctl checkpoint restore {name}`");
+    let message = format!(
+        "was stopped by checkpoint/{name}; to resume it, run `clusterctl checkpoint restore {name:#}`"
+    );
     Some(Condition::failed(READY, "Suspended", message))
 }
 

@@ -47,10 +47,14 @@ impl<'a> WorkloadView<'a> {
         if self.workload.rollout.is_some() {
             return Condition::unmet(READY, "RollingOut", self.rollout_progress());
         }
-        if self.ready_count() < self.wanted() {
+        if self.ready_count() + self.excused_count() < self.wanted() {
             return Condition::unmet(READY, "TasksNotReady", self.progress());
         }
-        if self.state.tasks_of(&self.workload.name).any(|task| !self.workload.wants(task.id.slot)) {
+        if self
+            .state
+            .tasks_of(&self.workload.name)
+            .any(|task| !self.workload.wants(task.id.slot) && !self.is_on_lost_node(task))
+        {
             let message = format!("{}; waiting for surplus tasks to stop", self.progress());
             return Condition::unmet(READY, "ScalingDown", message);
         }
@@ -58,7 +62,31 @@ impl<'a> WorkloadView<'a> {
         if self.tasks.iter().any(|task| self.elapsed(task.observed.last_transition_ms) < min_ready) {
             return Condition::unmet(READY, "Stabilizing", "started; checking that it stays ready");
         }
-        Condition::met(READY, "AllReady", self.progress())
+        let reason = if self.ready_count() == self.wanted() { "AllReady" } else { "OthersReady" };
+        Condition::met(READY, reason, self.progress())
+    }
+
+    /// Counts the tasks that nobody need wait for: those that have succeeded, and those of a working daemon
+    /// whose nodes are lost or full.
+    fn excused_count(&self) -> usize {
+        let is_working = self.ready_count() > 0;
+        let lacks_node = |task: &Task| {
+            self.is_on_lost_node(task)
+                || (self.state.is_waiting(task) && waiting::pending_reason(self.state, task).is_some())
+        };
+        let is_excused = |task: &&&Task| {
+            self.has_completed(task) || (is_working && self.state.is_daemon_task(task) && lacks_node(task))
+        };
+
+        self.tasks.iter().filter(is_excused).count()
+    }
+
+    fn has_completed(&self, task: &Task) -> bool {
+        task.revision == self.workload.revision && task::final_exit(task).is_some() && has_succeeded(task)
+    }
+
+    fn is_on_lost_node(&self, task: &Task) -> bool {
+        self.state.node_of(task).is_some_and(|node| !node.is_ready())
     }
 
     /// Returns the `Ready` condition of a job whose latest run, if any, hasn't failed.

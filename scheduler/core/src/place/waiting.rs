@@ -137,7 +137,7 @@ pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
     }
     let volume = constraints.needs.pinned.as_ref().and_then(|pinned| pinned.volume.as_ref());
     let remedy = volume.map(|volume| {
-        format!("; run `clusterctl volume move {volume} --to NODE` to start it on another node")
+        format!("; run `clusterctl volume move {volume:#} --to NODE` to start it on another node")
     });
     let ranking = Ranking::new(&snapshot, constraints);
     Some(format!("unschedulable: {}{}", ranking.tally(), remedy.unwrap_or_default()))
@@ -152,14 +152,14 @@ fn failover_hint(state: &State, task: &Task) -> Option<String> {
         Ok(replica) => {
             let (node, task) = (&replica.node, &task.id);
             return Some(format!(
-                "; run `clusterctl volume failover {task}` to fail over to the replica on {node} now"
+                "; run `clusterctl volume failover {task:#}` to fail over to the replica on {node} now"
             ));
         }
         Err(blocker) => blocker,
     };
     let remedy = match blocker {
         FailoverBlocker::TooFarBehind { .. } | FailoverBlocker::NeedsConsent { .. } => {
-            format!("; run `clusterctl volume failover {}` to accept the data loss", task.id)
+            format!("; run `clusterctl volume failover {:#}` to accept the data loss", task.id)
         }
         FailoverBlocker::NoCompleteReplica => "; run `clusterctl get volumes` to check for older data".into(),
         FailoverBlocker::PrimaryReady(_) | FailoverBlocker::ReplicaLost(_) => String::new(),
@@ -170,7 +170,7 @@ fn failover_hint(state: &State, task: &Task) -> Option<String> {
 fn suspended_reason(state: &State, checkpoint: &CheckpointName) -> String {
     if state.checkpoint(checkpoint).is_some_and(|found| !found.deleted) {
         return format!(
-            "stopped by checkpoint {checkpoint}; run `clusterctl checkpoint restore {checkpoint}` to resume it"
+            "stopped by checkpoint {checkpoint}; run `clusterctl checkpoint restore {checkpoint:#}` to resume it"
         );
     }
     format!(

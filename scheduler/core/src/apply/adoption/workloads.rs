@@ -147,7 +147,7 @@ impl<'a> Adoption<'a> {
         {
             self.note(
                 &object,
-                format!("its update is paused; `clusterctl rollout resume {}` continues it", new.name),
+                format!("its update is paused; `clusterctl rollout resume {:#}` continues it", new.name),
             );
         }
         if let Some(request) = &new.spec.floating_ip

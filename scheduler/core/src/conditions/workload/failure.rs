@@ -40,7 +40,9 @@ impl WorkloadView<'_> {
     }
 
     fn exited_task(&self) -> Option<Condition> {
-        self.updated_tasks().find_map(|task| Some(with_task_name(task, task::final_exit(task)?)))
+        self.updated_tasks()
+            .filter(|task| !self.has_completed(task))
+            .find_map(|task| Some(with_task_name(task, task::final_exit(task)?)))
     }
 
     fn crash_loop(&self) -> Option<Condition> {
@@ -84,6 +86,7 @@ impl WorkloadView<'_> {
     fn missed_deadline(&self) -> Option<Condition> {
         let deadline = self.workload.spec.update.progress_deadline;
         if self.tasks.len() < self.wanted()
+            || self.ready_count() + self.excused_count() >= self.wanted()
             || self.tasks.iter().any(|task| self.unchanged_for(task) < deadline)
         {
             return None;
@@ -116,7 +119,7 @@ fn failed_run(workload: &Workload) -> Option<Condition> {
 fn paused_rollout(workload: &Workload) -> Option<Condition> {
     let Workload { name, revision, rollout, .. } = workload;
     rollout.filter(|rollout| rollout.paused)?;
-    let resume = format!("`clusterctl rollout resume {name}` to continue");
+    let resume = format!("`clusterctl rollout resume {name:#}` to continue");
     let Some(why) = revision_failure(workload, *revision).map(describe_failure) else {
         return Some(Condition::failed(
             READY,
@@ -124,7 +127,7 @@ fn paused_rollout(workload: &Workload) -> Option<Condition> {
             format!("the rollout is paused; run {resume}"),
         ));
     };
-    let undo = format!("`clusterctl rollout undo {name}` to roll back");
+    let undo = format!("`clusterctl rollout undo {name:#}` to roll back");
     let message = format!("revision {revision} failed; the rollout is halted. Run {undo}, or {resume}{why}");
     Some(Condition::failed(READY, "RolloutFailed", message))
 }
