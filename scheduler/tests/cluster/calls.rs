@@ -139,7 +139,7 @@ async fn node_is_cordoned_tainted_drained_and_deleted() {
     let (mut client, name) = (NodeServiceClient::new(admin.clone()), "node-1");
     assert!(client.cordon_node(message!(CordonNodeRequest { name: name })).await.unwrap().get_ref().cordoned);
     let refused = client.mark_node_off(message!(MarkNodeOffRequest { name: "absent" })).await.unwrap_err();
-    assert_eq!(refused.code(), Code::NotFound);
+    assert_eq!(refused.code(), tonic::Code::NotFound);
     let uncordoned = client.uncordon_node(message!(UncordonNodeRequest { name: name })).await.unwrap();
     assert!(!uncordoned.get_ref().cordoned);
     let tainted = client.taint_node(message!(TaintNodeRequest { name: name, add: ["gpu".to_owned()] })).await;

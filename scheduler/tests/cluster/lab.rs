@@ -165,7 +165,7 @@ impl TestCluster {
     /// Connects to a scheduler's Unix socket.
     pub(crate) fn root(&self, id: u64) -> Channel {
         let uri = format!("unix://{}", self.unix_socket(id).display());
-        tonic::transport::Endpoint::from_shared(uri).unwrap().connect_lazy().into()
+        Endpoint::from_shared(uri).unwrap().connect_lazy().into()
     }
 
     pub(crate) fn key_file(&self, id: u64) -> PathBuf {

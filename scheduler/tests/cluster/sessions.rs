@@ -148,3 +148,23 @@ async fn leader_without_quorum_acknowledges_nothing() {
     followers.iter().for_each(|id| lab.signal(*id, "CONT"));
     until("a quorum", || async { client.clone().apply_workload(workload("redis", 0)).await.ok() }).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clone_of_a_connected_node_is_refused() {
+    let (lab, _) = TestCluster::start_single().await;
+    let mut original = FakeAgent::attach(&lab, "node-1").await;
+    let clone = internal::Hello { boot_id: "other".into(), ..hello("node-1") };
+
+    let beating = async {
+        for sequence in 1.. {
+            original.heartbeat(sequence).await.unwrap();
+        }
+    };
+    tokio::select! {
+        biased;
+        () = beating => {}
+        refused = FakeAgent::attach_as(&lab, 1, "dray://node/node-1", clone) => {
+            assert!(refused.err().unwrap().message().contains("another machine is running as node-1"));
+        }
+    }
+}

@@ -322,3 +322,35 @@ async fn audit_log_merges_the_schedulers_and_has_no_secrets() {
         assert!(!text.contains("hunter2") && !text.contains(&token[token.len() - 20..]));
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn last_credential_of_the_admins_stays() {
+    let (lab, _) = TestCluster::start_single().await;
+    let id = lab.put_user("admin", &["admin"]).await.token.unwrap().id;
+
+    let request = wire::DeleteTokenRequest { name: "admin".into(), id, ..Default::default() };
+    let refused = UserServiceClient::new(lab.root(1)).delete_token(request).await.unwrap_err();
+    assert!(refused.message().contains("token create admin"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn guesses_leave_traces() {
+    const SECRET: &str =
+        "{apiVersion: dray/v1, kind: Secret, metadata: {name: pin}, stringData: {pin: '1234'}}";
+
+    let (lab, admin) = TestCluster::start_single().await;
+    apply(&admin, SECRET).await.unwrap();
+    let guess = wire::ApplyRequest { manifests: SECRET.into(), validate_only: true, ..Default::default() };
+    ApplyServiceClient::new(admin.clone()).apply(guess).await.unwrap().into_inner().message().await.unwrap();
+    assert!(list::<wire::Event>(admin.clone()).await.unwrap().iter().any(|event| event.reason == "Reveal"));
+
+    apply(&lab.anonymous(1).with_token("dray_admin_0_0").unwrap(), SECRET).await.unwrap_err();
+    until("the audit entry", || async {
+        let log = UserServiceClient::new(admin.clone())
+            .export_audit_log(wire::ExportAuditLogRequest::default())
+            .await;
+        let entries: Vec<_> = log.unwrap().into_inner().try_collect().await.unwrap();
+        entries.into_iter().find(|entry| entry.error == "UNAUTHENTICATED")
+    })
+    .await;
+}

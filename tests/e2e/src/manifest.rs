@@ -20,6 +20,7 @@ metadata: {{ name: redis }}
 spec:
   type: service
   replicas: {replicas}
+  lease: 0s
   template:
     containers:
       - name: redis
@@ -44,6 +45,7 @@ metadata: {{ name: {name}, labels: {{ app: {name} }} }}
 spec:
   type: service
   replicas: {replicas}
+  lease: 0s
   template:
     containers:
       - name: main
@@ -95,6 +97,7 @@ metadata: {{ name: {name} }}
 spec:
   type: service
   replicas: {replicas}
+  lease: 0s
   template:
     containers:
       - name: load

@@ -113,6 +113,15 @@ scripts!(
     transactions,
     namespaces,
     quotas,
+    manual_migration,
+    pending_replica,
+    overcommitted,
+    making_room,
+    suitable_nodes,
+    one_per_node,
+    broken_upgrade,
+    node_faults,
+    leases,
     conditions
 );
 

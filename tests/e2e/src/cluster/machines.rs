@@ -47,7 +47,8 @@ impl Cluster {
         self.ctl(&["local", "reboot", node]).map(drop)
     }
 
-    pub(super) fn attach_disk(&self, node: &str) -> Result<()> {
+    /// Mounts a machine's disk.
+    pub fn attach_disk(&self, node: &str) -> Result<()> {
         self.in_member_dir(node, MOUNT)
     }
 

@@ -198,8 +198,9 @@ fn campaign_host_changes_are_repaired_or_left() -> Result<()> {
     })
 }
 
+/// Has the default lease.
 fn app(replicas: u32) -> String {
-    shell("app", replicas, "exec sleep 9999")
+    shell("app", replicas, "exec sleep 9999").replace(SHORT_LEASE, "")
 }
 
 fn with_replica(manifest: &str) -> String {

@@ -24,7 +24,7 @@ def tcp(port):
     while True: run(talk, *l.accept())
 def udp(port):
     u = s.socket(type=s.SOCK_DGRAM); u.bind(("", port))
-    while True: who = u.recvfrom(9999)[1]; u.sendto(who[0].encode(), who)
+    while True: who = u.recvfrom(9999)[1]; u.sendto(who[0].encode().ljust(2000), who)
 for port in 7000, 7001, 40000: run(tcp, port); run(udp, port)
 def echo(c):
     while data := c.recv(99): c.send(data)
@@ -41,7 +41,7 @@ const ASK: &str = r#"
 import socket as s, sys
 for protocol, port in (one.split("/") for one in sys.argv[2:]):
     c = s.socket(type=s.SOCK_STREAM if protocol == "tcp" else s.SOCK_DGRAM); c.settimeout(2)
-    try: c.connect((sys.argv[1], int(port))); c.send(b"?" * (1 if protocol == "tcp" else 2000)); print(c.recv(99).decode(), end=" ")
+    try: c.connect((sys.argv[1], int(port))); c.send(b"?" * (1 if protocol == "tcp" else 2000)); print(c.recv(99).decode().strip(), end=" ")
     except OSError: print("closed", end=" ")
 "#;
 
@@ -79,7 +79,7 @@ fn server(name: &str, fields: &str) -> String {
         "ports": [{ "port": 7000 }, { "port": 7000, "protocol": "udp" }],
     });
     format!(
-        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{{fields}, update: {{minReady: 0s}}, \
+        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{{fields}, lease: 0s, update: {{minReady: 0s}}, \
          template: {{terminationGracePeriod: 0s, containers: [{container}]}}}}}}"
     )
 }
@@ -112,7 +112,8 @@ fn connections_outlive_their_former_nodes() -> Result<()> {
         wait_for_answers(cluster, "tcp/7001 udp/7001 udp/40000", "closed closed closed")?;
         cluster.ctl(&["local", "exec", "client", "busybox", "ping", "-c1", ADDRESS])?;
         for node in &nodes[..2] {
-            ensure!(cluster.python(node, ASK, &[ADDRESS, "tcp/7000"])?.starts_with("10.88."), "from {node}");
+            let answers = cluster.python(node, ASK, &[ADDRESS, "tcp/7000", "udp/7000"])?;
+            ensure!(answers.matches("10.88.").count() == 2, "from {node}: {answers}");
             cluster.ctl(&["local", "exec", node, "busybox", "nslookup", "-type=a", "echo.", "10.88.0.1"])?;
         }
         check_arp_during_freeze(cluster, &nodes)?;

@@ -111,6 +111,7 @@ fn check_routes(cluster: &Cluster) -> Result<()> {
         ("https://shop.localhost/api/x?y", &ca, format!("api /x?y {CLIENT} 2 200 ")),
         ("https://shop.localhost/old/x?y", &ca, " 2 308 https://new.test/x?y".into()),
         ("http://shop.localhost/x", &ca, " 1.1 308 https://shop.localhost/x".into()),
+        ("https://shop.localhost./x", &ca, " 2 308 https://shop.localhost/x".into()),
         ("http://plain.test/only", &ca, format!("api /only {CLIENT} 1.1 200 ")),
         ("http://plain.test/other", &ca, " 1.1 404 ".into()),
         ("https://a.own.test/", &crt, format!("api / {CLIENT} 2 200 ")),
@@ -300,5 +301,58 @@ fn campaign_certificates_survive_the_loss_of_the_node() -> Result<()> {
             Ok((serial()? == before).then_some(()))
         })?;
         cluster.up()
+    })
+}
+
+#[test]
+#[ignore = "takes a minute; run by `make campaigns`"]
+fn campaign_ingress_outlasts_its_agent_and_keeps_its_settings() -> Result<()> {
+    with_cluster("ingress-settings", TWO_NODES, |cluster| {
+        let route = |path: &str, tls: &str| json!([{ "host": "shop.localhost", "path": path, "port": 8000, "tls": tls }]);
+        let both = |tls| {
+            format!(
+                "{}\n---\n{}",
+                manifest("shop", 1, &route("/", tls)),
+                manifest("api", 1, &route("/api", tls))
+            )
+        };
+        cluster.enable_ingress(&[])?;
+        cluster.apply(&both("none"))?;
+        cluster.apply(&both("internal"))?;
+        cluster.wait_for_host("shop.localhost")?;
+
+        let node = cluster.task(INGRESS_TASK)?.node;
+        let clients = cluster.start_clients("shop.localhost", [1, 1, 1])?;
+        cluster.kill(&node)?;
+        std::thread::sleep(Duration::from_secs(2));
+        let answer = curl(cluster, &["-k", "https://shop.localhost", "--max-time", "4"])?;
+        ensure!(answer.starts_with("shop /"), "{answer}");
+        cluster.up()?;
+        Traffic::check(&clients.finish()?)?;
+
+        cluster.ctl(&["ingress", "disable", "--timeout", "90s"])?;
+        cluster.apply(
+            &manifest("other", 1, &json!([])).replace("\"replicas\"", "\"floatingIP\":\"auto\",\"replicas\""),
+        )?;
+        cluster.wait_running("other-0")?;
+        let enabled = cluster.ctl(&["ingress", "enable", "--timeout", "90s"])?;
+        ensure!(enabled.contains(ADDRESS), "{enabled}");
+
+        cluster.ctl(&["ingress", "enable", "--floating-ip=none", "--http-port=8080", "--https-port=8443"])?;
+        cluster.ctl(&["ingress", "enable", "--floating-ip=none", "--email=ops@example.com"])?;
+        let to = format!("::{}:", cluster.member(&node)?.underlay());
+        let request = [
+            "local",
+            "exec",
+            "client",
+            "curl",
+            "-sSLk",
+            "--noproxy",
+            "*",
+            "--connect-to",
+            &to,
+            "shop.localhost:8080",
+        ];
+        cluster.wait_for_output(&request, "shop /").map(drop)
     })
 }

@@ -24,7 +24,7 @@ fn invalid_input_is_rejected_without_side_effects() -> Result<()> {
             cluster,
             &["apply", "--no-wait", "-f", "-"],
             unknown.as_bytes(),
-            &["stdin:10", "image", "missing:1"],
+            &["stdin:11", "image", "missing:1"],
         )?;
         ensure!(state(cluster)? == before, "the cluster state changed from {before} to {}", state(cluster)?);
         Ok(())

@@ -22,6 +22,7 @@ mod file_identity;
 mod floating_ips;
 mod health;
 mod hidden_state;
+mod host_software;
 mod image_compatibility;
 mod images;
 mod ingress;

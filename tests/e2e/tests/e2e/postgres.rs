@@ -111,7 +111,7 @@ fn fails_over_to_volume_replica_on_node_loss() -> Result<()> {
     with_cluster("postgres-copied", THREE_NODES, |cluster| {
         cluster.import("postgres")?;
         let replicated_at = ("mountPath: /data", "mountPath: /data,  replicas: 2, replicationInterval: 5s");
-        apply(cluster, &(manifest(&[replicated_at])? + "  onNodeLoss: restart\n"))?;
+        apply(cluster, &(manifest(&[replicated_at])? + "  onNodeLoss: restart\n  lease: 0s\n"))?;
         let stage = AppFixture::for_task(cluster, TASK, "postgres")?;
         init_pgbench(&stage, 1)?;
         let replicated_at = || -> Result<Option<String>> {

@@ -148,7 +148,7 @@ fn cron_with_pull_always_runs_latest_image() -> Result<()> {
 
 /// Logs the cluster in to the registry step by step, following the hint in each error message.
 fn log_in(cluster: &Cluster, host: &str, dir: &Path, manifest: &str) -> Result<()> {
-    expect_failure(cluster, "apply -f -", manifest, &["stdin:10", "is not trusted", "--authority"])?;
+    expect_failure(cluster, "apply -f -", manifest, &["stdin:11", "is not trusted", "--authority"])?;
     expect_success(
         cluster,
         &format!("registry login {host} --authority {}/registry.pem", dir.display()),

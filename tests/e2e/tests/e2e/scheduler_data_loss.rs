@@ -1,8 +1,7 @@
 //! Running tasks survive the loss or rollback of the schedulers' data.
 
-use crate::QUORUM;
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, repository, with_cluster};
+use dray_e2e::cluster::{Cluster, repository, with_machines};
 use dray_e2e::manifest::{redis, shell};
 use dray_e2e::wait;
 use std::fs;
@@ -57,7 +56,7 @@ fn wait_for_unhealthy_status(cluster: &Cluster, texts: &[&str]) -> Result<()> {
 
 #[test]
 fn wiped_schedulers_keep_containers_and_images() -> Result<()> {
-    with_cluster("schedulers-wiped", QUORUM, |cluster| {
+    with_machines("schedulers-wiped", |cluster| {
         cluster.import("redis")?;
         cluster.apply(&redis(1, "20s"))?;
         let task = cluster.wait_running("redis-0")?;
@@ -96,7 +95,7 @@ fn wiped_schedulers_keep_containers_and_images() -> Result<()> {
 
 #[test]
 fn stale_scheduler_backup_puts_cluster_on_hold() -> Result<()> {
-    with_cluster("schedulers-restored", QUORUM, |cluster| {
+    with_machines("schedulers-restored", |cluster| {
         cluster.import("redis")?;
         cluster.import("busybox")?;
         cluster.apply(&redis(1, "20s"))?;
@@ -116,6 +115,7 @@ fn stale_scheduler_backup_puts_cluster_on_hold() -> Result<()> {
         wait_for_unhealthy_status(cluster, &["ON HOLD", &format!("{target} has seen entry")])?;
         let refusal = cluster.ctl_refused(&["scale", "workload", "redis", "--replicas", "2"], b"")?;
         ensure!(refusal.contains("on hold"), "{refusal}");
+        cluster.wait_for_output(&["get", "tasks"], "warning: the cluster is on hold")?;
         // Stay on hold for longer than a lease lasts.
         while restored.elapsed() < Duration::from_secs(12) {
             client
@@ -138,7 +138,7 @@ fn stale_scheduler_backup_puts_cluster_on_hold() -> Result<()> {
 
 #[test]
 fn lost_quorum_is_recovered_and_old_voters_stay_out() -> Result<()> {
-    with_cluster("quorum-recovered", QUORUM, |cluster| {
+    with_machines("quorum-recovered", |cluster| {
         cluster.import("redis")?;
         cluster.apply(&redis(1, "20s"))?;
         let source = cluster.wait_running("redis-0")?.node;
@@ -175,7 +175,7 @@ fn lost_quorum_is_recovered_and_old_voters_stay_out() -> Result<()> {
 
 #[test]
 fn old_backup_is_restored_without_stopping_a_task() -> Result<()> {
-    with_cluster("backup-restored", QUORUM, |cluster| {
+    with_machines("backup-restored", |cluster| {
         cluster.import("redis")?;
         cluster.apply(&redis(1, "20s").replace("        resources:", VOLUME))?;
         cluster.apply(&redis(1, "20s").replace("{ name: redis }", "{ name: deleted }"))?;
@@ -190,7 +190,9 @@ fn old_backup_is_restored_without_stopping_a_task() -> Result<()> {
         }
         cluster.ctl(&["delete", "workload", "deleted"])?;
         cluster.import("busybox")?;
-        let newer = shell("newer", 1, IDLE_SCRIPT).replace("        resources:", VOLUME);
+        cluster.apply(&dray_e2e::shop::pool("10.77.0.150"))?;
+        let newer =
+            shell("newer", 1, IDLE_SCRIPT).replace("        resources:", VOLUME) + "  floatingIP: auto\n";
         cluster.apply(&newer)?;
         cluster.wait_running("newer-0")?;
         let processes = || anyhow::Ok([cluster.processes_of("redis-0")?, cluster.processes_of("newer-0")?]);
@@ -199,10 +201,17 @@ fn old_backup_is_restored_without_stopping_a_task() -> Result<()> {
         restore(cluster, None)?;
         cluster.restart(&node)?;
         let shown = follow_runbook(cluster, "Restore a backup")?;
-        for expected in [&format!("on {node}, not on"), "workload/newer", "image/busybox:1", "scaled to 0"] {
+        for expected in [
+            &format!("on {node}, not on"),
+            "workload/newer",
+            "image/busybox:1",
+            "scaled to 0",
+            "apply the pool again",
+        ] {
             ensure!(shown.contains(expected), "{expected:?} is missing in:\n{shown}");
         }
         follow_runbook(cluster, "Resume a cluster on hold")?;
+        cluster.apply(&dray_e2e::shop::pool("10.77.0.150-10.77.0.151"))?;
         let applied = cluster.ctl_with_stdin(&["apply", "-f", "-"], newer.as_bytes())?;
         ensure!(applied.contains("unchanged"), "{applied}");
         cluster.ctl(&["scale", "workload", "newer", "--replicas", "2", "--wait", "--timeout", "60s"])?;
@@ -218,6 +227,53 @@ fn old_backup_is_restored_without_stopping_a_task() -> Result<()> {
         let tally = client.stop();
         ensure!(tally.errors.is_empty(), "client errors: {:?}", tally.errors);
         Ok(())
+    })
+}
+
+#[test]
+#[ignore = "waits for two nodes to be lost"]
+fn campaign_survivor_of_three_machines_takes_over() -> Result<()> {
+    with_machines("survivor", |cluster| {
+        cluster.import("redis")?;
+        cluster.apply(&redis(3, "20s"))?;
+        cluster.wait_for_output(&["get", "workloads"], "3/3")?;
+        let dead = ["node-2", "node-3"];
+        dead.iter().try_for_each(|node| cluster.cut_power(node))?;
+
+        wait_for_unhealthy_status(cluster, &["cluster recover"])?;
+        follow_runbook(cluster, "Recover a lost quorum")?;
+        cluster.wait_for_output(&["cluster", "resume", "--yes"], "--ignore-missing-nodes")?;
+        cluster.ctl(&["cluster", "resume", "--yes", "--ignore-missing-nodes"])?;
+        for node in dead {
+            wait::until_ok("the node's removal", 2 * WAIT_TIMEOUT, || {
+                cluster.ctl(&["node", "remove", node, "--no-ssh"]).map(drop)
+            })?;
+        }
+
+        cluster.wait_for_output(&["cluster", "status"], "nodes 1 of 1 ready, tasks 3 of 3 running")?;
+        dead.iter().try_for_each(|node| cluster.attach_disk(node))
+    })
+}
+
+#[test]
+#[ignore = "rotates the cluster key"]
+fn campaign_restore_with_a_rotated_key_is_refused() -> Result<()> {
+    with_machines("rotated", |cluster| {
+        follow_runbook(cluster, "Back up the cluster's state")?;
+        let key_file = cluster.dir().join("scheduler-1/cluster.key");
+        let old_key = fs::read(&key_file)?;
+        cluster.ctl(&["cluster", "rotate-key"])?;
+        let new_key = fs::read(&key_file)?;
+        back_up(cluster, "newest")?;
+
+        fs::write(&key_file, old_key)?;
+        restore(cluster, None)?;
+        let refusal = follow_runbook(cluster, "Restore a backup").err().context("the backup was restored")?;
+        ensure!(refusal.to_string().contains("with the newest key"), "{refusal}");
+
+        fs::write(&key_file, new_key)?;
+        restore(cluster, Some("newest"))?;
+        cluster.up()
     })
 }
 

@@ -5,10 +5,8 @@ use anyhow::{Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::shell;
-use dray_e2e::wait;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 const DRY_RUN: [&str; 5] = ["migrate", "app-0", "--to", "node-2", "--dry-run"];
 
