@@ -229,6 +229,8 @@ items:
     addresses: []
     allowsCommands: false
     shares: {}
+    commonSettings: {}
+  "off": false
 - apiVersion: dray/v1
   kind: Migration
   metadata:
