@@ -12,6 +12,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use dray_linux::file::replace_file;
 use dray_model::node_probe::{NodeProbe, ProbeFailures};
 use futures::future::join_all;
 use tokio::sync::watch;
@@ -24,8 +25,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// A probe must fail this often in a row, which takes longer than the agent's own repairs.
 const FAILURES_MIN: u32 = 4;
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// A busy disk can take many seconds for one write.
-const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+/// A busy disk can take a minute for one write. The kernel reports a hung task after two.
+const HANG_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// Runs the node's probes, and holds their results. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -74,7 +75,7 @@ impl NodeConditions {
             let result = match timeout(HANG_TIMEOUT, &mut check).await {
                 Ok(result) => result,
                 Err(_) => {
-                    self.record(&probe, Some(format!("{probe} hasn't responded for a minute; see `dmesg`")));
+                    self.record(&probe, Some(format!("{probe} hasn't responded for minutes; see `dmesg`")));
                     check.await
                 }
             };
@@ -128,7 +129,9 @@ impl NodeConditions {
     fn list_for_doctor(&self, failures: &ProbeFailures) {
         let listed = failures.iter().filter(|(probe, _)| !matches!(probe, NodeProbe::Link(_)));
         let lines: String = listed.flat_map(|(_, message)| [message, "\n"]).collect();
-        if let Err(error) = std::fs::write(self.machine.config.run_dir.join("failing-probes"), lines) {
+        if let Err(error) =
+            replace_file(&self.machine.config.run_dir.join("failing-probes"), lines.as_bytes())
+        {
             tracing::warn!("failed to list the failing probes for `clusterctl doctor`: {error}");
         }
     }

@@ -131,6 +131,11 @@ impl ClusterKey {
         authority_name(self.number())
     }
 
+    /// Whether a CA is this key's, or an earlier one's.
+    pub fn knows_issuer(&self, name: &str) -> bool {
+        (1..=self.number()).any(|number| authority_name(number) == name)
+    }
+
     /// Returns a certificate from the newest CA, followed by that CA's cross-signed certificates, as PEM.
     pub fn issue(&self, subject: &CertificateSubject, key: &PublicKey) -> Result<String, AuthorityError> {
         let mut params = params(&subject.name());

@@ -16,6 +16,8 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The identity that the server of a connection must have.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExpectedPeer {
@@ -59,6 +61,13 @@ pub struct ChannelError {
 }
 
 impl Credentials {
+    /// Returns the name of the CA that has signed a node's certificate. `None` if no node responds.
+    pub async fn issuer_at(&self, address: &str) -> Option<String> {
+        let connecting = connect(self.clone(), address.into(), ExpectedPeer::AnyNode);
+        let connection = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.ok()?.ok()?;
+        Some(connection.inner().peer().as_ref().ok()?.issuer.clone())
+    }
+
     /// Creates a channel to `host:port` that connects lazily, reconnects automatically, and only accepts a
     /// server with the expected identity.
     ///
@@ -93,7 +102,7 @@ impl Credentials {
 fn with_defaults(endpoint: Endpoint) -> Endpoint {
     endpoint
         .tcp_nodelay(true)
-        .connect_timeout(Duration::from_secs(2))
+        .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(Duration::from_secs(3))
         .keep_alive_timeout(Duration::from_secs(5))
         .keep_alive_while_idle(true)

@@ -157,18 +157,6 @@ pub fn install_crypto() {
     let _ = provider.install_default();
 }
 
-/// Whether a connection failed because no trusted CA has signed the server's certificate.
-pub fn is_from_other_ca(error: &(dyn std::error::Error + 'static)) -> bool {
-    use rustls::CertificateError::{BadSignature, UnknownIssuer};
-
-    // `io::Error::source` skips the error that it wraps.
-    if let Some(wrapped) = error.downcast_ref().and_then(std::io::Error::get_ref) {
-        return is_from_other_ca(wrapped);
-    }
-    matches!(error.downcast_ref(), Some(rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature)))
-        || error.source().is_some_and(is_from_other_ca)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -80,8 +80,12 @@ impl Services {
         let accepting = self.credentials.clone().accept(listener, queues);
         let mut builder = self.user_routes()?;
         let (cluster, transfers) = (|| self.cluster.clone(), || self.transfers.clone());
-        let sessions =
-            SessionService { cluster: cluster(), sessions: self.sessions.clone(), transfers: transfers() };
+        let sessions = SessionService {
+            cluster: cluster(),
+            sessions: self.sessions.clone(),
+            transfers: transfers(),
+            relays: Default::default(),
+        };
         builder.add_service(InterceptedService::new(sessions.server(), nodes_only));
         builder.add_service(
             RaftService { cluster: cluster(), transfers: transfers(), audit: self.audit.clone() }.server(),

@@ -26,16 +26,19 @@ use dray_proto::internal as wire;
 use dray_proto::tls::Certificate;
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use parking_lot::Mutex;
 use prost::Message as _;
 use scheduler_core::apply::plan_record_volumes;
 use scheduler_core::state::HeldNode;
 use scheduler_core::{ClusterVersion, Command, Op, Reply, State};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status, Streaming};
 use wire::agent_message::Message::Hello;
 use wire::scheduler_message::Message;
@@ -46,8 +49,6 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a connecting node agent is kept waiting for a Raft leader election to finish. Shorter than the
 /// agent's own timeout.
 const ELECTION_WAIT: Duration = Duration::from_secs(2);
-/// Keeps nodes from using up a follower's descriptors.
-const RELAYS_MAX: usize = 512;
 /// Maximum number of messages queued for a slow agent.
 const SESSION_QUEUE_LEN: usize = 64;
 /// Maximum size of a session message from an agent.
@@ -56,12 +57,16 @@ const SESSION_MESSAGE_BYTES_MAX: usize = 8 << 20;
 /// the replicated cluster state.
 const HELLO_BYTES_MAX: usize = 256 << 10;
 
+type Relay = AbortOnDropHandle<std::io::Result<()>>;
+
 /// The `AgentSession` gRPC service, through which each node agent keeps a session with the Raft leader.
 #[derive(Debug, Clone)]
 pub struct SessionService {
     pub cluster: Cluster,
     pub sessions: SessionRegistry,
     pub transfers: ProgressTracker,
+    /// Each node's latest relay, which ends the one before.
+    pub relays: Arc<Mutex<BTreeMap<NodeName, Relay>>>,
 }
 
 impl SessionService {
@@ -164,17 +169,15 @@ impl session_service_server::SessionService for SessionService {
     type RelayStream = BoxStream<'static, Result<wire::RelayedBytes, Status>>;
 
     async fn relay(&self, request: Request<Streaming<wire::RelayedBytes>>) -> RpcResult<Self::RelayStream> {
-        static RELAYS: Semaphore = Semaphore::const_new(RELAYS_MAX);
-
-        let permit = RELAYS.try_acquire().map_err(|_| Status::resource_exhausted("too many relays"))?;
+        let node = auth::node(&request)?;
         let leader = self.cluster.leader_address().ok_or_else(|| self.cluster.not_leader())?;
         let stream = TcpStream::connect(leader).await?;
 
         let (outgoing, responses) = mpsc::channel(1);
-        tokio::spawn(async move {
-            let _permit = permit;
-            dray_proto::relay::copy(stream, request.into_inner(), outgoing).await
-        });
+        let relay = tokio::spawn(dray_proto::relay::copy(stream, request.into_inner(), outgoing));
+        tracing::info!(%node, "relaying a connection to the leader");
+        self.relays.lock().insert(node, AbortOnDropHandle::new(relay));
+
         Ok(Response::new(ReceiverStream::new(responses).map(Ok).boxed()))
     }
 

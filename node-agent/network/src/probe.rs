@@ -3,6 +3,8 @@
 //! Other firewalls are opaque, so a packet is injected into the bridge as if a task had sent it. The last
 //! chains of the input and forward hooks record its arrival, and drop it.
 
+use crate::sys::OFFLOAD_HEADER_BYTES;
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::{Duration, Instant};
@@ -30,18 +32,20 @@ impl NodeNetwork {
             || socket_with(AddressFamily::INET, SocketType::RAW, SocketFlags::CLOEXEC, Some(ipproto::ICMP));
         let socket = UdpSocket::from(self.namespace().run(open).map_err(io::Error::other)??);
         socket.connect((peer, 0))?;
-        socket.set_read_timeout(Some(PING_TIMEOUT))?;
+        socket.set_read_timeout(Some(PING_TIMEOUT / 10))?;
 
         let mut request = vec![0; self.mtu() as usize - IP_HEADER_BYTES];
         request[0] = ICMP_ECHO_REQUEST;
+        // The firewall admits only errors that quote this identifier.
+        request[4..8].copy_from_slice(&RandomState::new().hash_one(peer).to_ne_bytes()[..4]);
         set_checksum(&mut request, 2);
         socket.send(&request)?;
 
-        // The socket also receives the peer's own requests.
+        // The socket also receives the peer's own requests, and errors that a task may have forged.
         let sent = Instant::now();
         let mut packet = [0; IP_HEADER_BYTES + 1];
-        while sent.elapsed() < PING_TIMEOUT && socket.recv(&mut packet).is_ok() {
-            if packet[IP_HEADER_BYTES] == ICMP_ECHO_REPLY {
+        while sent.elapsed() < PING_TIMEOUT {
+            if socket.recv(&mut packet).is_ok() && packet[IP_HEADER_BYTES] == ICMP_ECHO_REPLY {
                 return Ok(true);
             }
         }
@@ -88,7 +92,8 @@ impl NodeNetwork {
         let udp = [u16::MAX, DNS_PORT, 8, 0].map(u16::to_be_bytes);
 
         [
-            &Mac::of(overlay.addr()).0[..],
+            &[0; OFFLOAD_HEADER_BYTES][..],
+            &Mac::of(overlay.addr()).0,
             &Mac::of(overlay.network()).0,
             &ETHERTYPE_IPV4,
             &ip,

@@ -80,6 +80,8 @@ struct Session {
     /// this agent session.
     since_ms: Option<u64>,
     last_heartbeat_ms: u64,
+    /// Only the first heartbeat shows that the node has received its welcome.
+    has_beaten: bool,
     /// The node is known to have heard from this leader after this time.
     answered_ms: u64,
     /// When this leader first saw the node's loss in the log.
@@ -97,6 +99,7 @@ impl Session {
             number,
             since_ms: None,
             last_heartbeat_ms,
+            has_beaten: false,
             answered_ms: 0,
             lost_ms: None,
             acked_generation: 0,
@@ -167,7 +170,8 @@ impl LivenessTracker {
         match self.sessions.get_mut(node) {
             Some(known) if known.number == session && !known.lost => {
                 let gap = now_ms.saturating_sub(known.last_heartbeat_ms) >= gap_ms;
-                known.since_ms = known.since_ms.filter(|_| !gap).or(Some(now_ms));
+                known.since_ms = known.since_ms.filter(|_| known.has_beaten && !gap).or(Some(now_ms));
+                known.has_beaten = true;
                 if !heartbeat.is_unanswered {
                     known.answered_ms = known.last_heartbeat_ms;
                 }
@@ -392,7 +396,9 @@ mod tests {
         bench.register("node-1", 0);
         bench.heartbeat_between("node-1", 0, 60_000);
         assert!(bench.lost(60_000).is_empty(), "in contact with one of three nodes");
-        bench.register("node-2", 60_000);
+        // The contact begins with the first heartbeat.
+        bench.register("node-2", 58_000);
+        bench.heartbeat("node-2", 60_000);
         bench.heartbeat_between("node-1", 61_000, 68_000);
         bench.heartbeat_between("node-2", 61_000, 68_000);
         assert!(bench.lost(68_000).is_empty(), "in contact with two nodes, but not for long enough");

@@ -274,7 +274,7 @@ pub enum Refusal {
     NodeReady { node: NodeName },
     /// Deleting the node would restart its tasks elsewhere, with empty volumes.
     #[error(
-        "tasks are waiting for node {node} to come back: {}; use `--force` to abandon their data and reschedule them",
+        "tasks are waiting for node {node} to come back: {}; run `clusterctl node off {node}` first, or use `--force` to abandon their data and reschedule them",
         tasks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     NodeHasTasks {

@@ -207,7 +207,12 @@ impl<'a> VolumeGroup<'a> {
     /// The latest time at which the task can write to its volumes, if their node is lost.
     pub(crate) fn last_write_ms(&self) -> Option<u64> {
         let primary = self.state.node(&self.first().node)?;
-        (primary.liveness == Liveness::Lost).then(|| primary.since_ms.saturating_add(self.lease_ms()))
+        let is_unfenced = self.task().is_some_and(|task| {
+            task.node.is_some() && !self.state.epoch_grants().on_node_loss(&task.id).is_leased()
+        });
+        let runs_for_ms = if is_unfenced { u64::MAX } else { self.lease_ms() };
+
+        (primary.liveness == Liveness::Lost).then(|| primary.since_ms.saturating_add(runs_for_ms))
     }
 
     fn lease_ms(&self) -> u64 {
@@ -252,5 +257,12 @@ impl State {
     /// replica of all of them.
     pub(crate) fn can_fail_over(&self, slot: &TaskId) -> bool {
         VolumeGroup::of_slot(self, slot).is_some_and(|group| group.failover().is_ok())
+    }
+
+    /// Like [`State::can_fail_over`], for a user who has asked for it.
+    pub(crate) fn can_fail_over_with_consent(&self, slot: &TaskId) -> bool {
+        VolumeGroup::of_slot(self, slot).is_some_and(|group| {
+            matches!(group.failover(), Ok(_) | Err(FailoverBlocker::NeedsConsent { .. }))
+        })
     }
 }

@@ -90,10 +90,9 @@ impl Api {
     /// Refuses a cluster key that the nodes have replaced since the backup.
     async fn check_key_is_current(&self, backup: &State) -> Result<(), Status> {
         let has_other_ca = async |node: &Node| {
-            let channel = self.cluster.peers().connect(node.info.peer_address, ExpectedPeer::AnyNode).ok()?;
-            // An agent doesn't serve this call, but the handshake is enough.
-            let error = self.cluster.fetch_status(channel).await.err()?;
-            dray_proto::tls::is_from_other_ca(&error).then(|| node.name.clone())
+            let issuer =
+                self.cluster.peers().credentials.issuer_at(&node.info.peer_address.to_string()).await?;
+            (!self.cluster.vault().key().knows_issuer(&issuer)).then(|| node.name.clone())
         };
 
         let answers = join_all(backup.nodes().values().take(NODES_ASKED).map(has_other_ca)).await;

@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 /// Where the other schedulers are. Cheap to clone, and never waits for the Raft thread.
 #[derive(Debug, Clone)]
 pub struct Peers {
-    credentials: Credentials,
+    pub(crate) credentials: Credentials,
     /// The runtime for traffic between schedulers.
     runtime: Handle,
     directory: Arc<Mutex<Directory>>,

@@ -68,7 +68,7 @@ type SessionEnd = Option<Status>;
 impl ActiveSession {
     pub(super) fn new(
         (name, session, cluster_version): (NodeName, u64, ClusterVersion),
-        SessionService { cluster, sessions, transfers }: SessionService,
+        SessionService { cluster, sessions, transfers, .. }: SessionService,
         queue: ResponseSender,
         renewer: Renewer,
     ) -> ActiveSession {

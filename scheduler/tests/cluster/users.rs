@@ -329,14 +329,16 @@ async fn last_credential_of_the_admins_stays() {
     let id = lab.put_user("admin", &["admin"]).await.token.unwrap().id;
 
     let request = wire::DeleteTokenRequest { name: "admin".into(), id, ..Default::default() };
+    apply(&lab.root(1), "{apiVersion: dray/v1, kind: User, metadata: {name: admin}, spec: {roles: [admin]}}")
+        .await
+        .unwrap();
     let refused = UserServiceClient::new(lab.root(1)).delete_token(request).await.unwrap_err();
     assert!(refused.message().contains("token create admin"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn guesses_leave_traces() {
-    const SECRET: &str =
-        "{apiVersion: dray/v1, kind: Secret, metadata: {name: pin}, stringData: {pin: '1234'}}";
+    const SECRET: &str = "{apiVersion: dray/v1, kind: Secret, metadata: {name: pin}, data: {pin: '1234'}}";
 
     let (lab, admin) = TestCluster::start_single().await;
     apply(&admin, SECRET).await.unwrap();

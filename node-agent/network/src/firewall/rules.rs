@@ -68,12 +68,17 @@ fn floating_replies(node: &Node<'_>, rules: &FirewallRules) -> String {
         r#"
 table bridge dray {{
     map floating_of {{ type ipv4_addr : ipv4_addr; elements = {{ {pairs} }} }}
-    set asked {{ type ether_addr . inet_service . ipv4_addr . inet_service; flags dynamic,timeout; timeout 2m; }}
+    set asked {{ type ether_addr . inet_service . ipv4_addr . inet_service; flags dynamic,timeout; timeout 30s; }}
+    set askers {{ type ipv4_addr; flags dynamic,timeout; timeout 30s; }}
     set fragmented {{ typeof ip saddr . ip daddr . ip id; flags dynamic,timeout; timeout 1s; }}
 
     chain floating_requests {{
         type filter hook output priority 10; policy accept;
-        ip saddr {range} ip daddr . meta l4proto . th dport @floating_ports update @asked {{ ether daddr . udp dport . ip saddr . udp sport }}
+        ip saddr != {range} accept
+        ip daddr . meta l4proto . th dport != @floating_ports accept
+        # One client must not fill the set.
+        ether daddr . udp dport . ip saddr . udp sport != @asked update @askers {{ ip saddr limit rate over 300/second burst 1000 packets }} accept
+        update @asked {{ ether daddr . udp dport . ip saddr . udp sport }}
     }}
 
     chain floating_replies {{

@@ -153,6 +153,7 @@ impl<'a> Adoption<'a> {
                 base.draining_since_ms
             },
             deleting: base.deleting && settings.cordoned,
+            off: false,
             label_overrides: settings.label_overrides,
             taints: settings.taints,
             ..base

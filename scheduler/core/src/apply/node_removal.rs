@@ -18,16 +18,17 @@ pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> OpResul
     if !force && node.is_ready() {
         return Err(Refusal::NodeReady { node: name.clone() });
     }
-    // Tasks with volume replicas can fail over, so they lose nothing.
+    // Tasks with volume replicas can fail over, so they lose nothing, unless they still run.
     let loses_something = |id: &TaskId| {
         let counts = state.task(id).is_some_and(|task| !state.is_daemon_task(task) && !state.is_done(task));
-        counts && !state.can_fail_over(id)
+        counts && !(node.off && state.can_fail_over_with_consent(id))
     };
     let tasks: Vec<TaskId> = owned_tasks(state, name).into_iter().filter(loses_something).collect();
     if !force && !tasks.is_empty() {
         return Err(Refusal::NodeHasTasks { node: name.clone(), tasks });
     }
-    let is_copied = |volume: &Volume| !volume.id.is_detached() && state.can_fail_over(&volume.id.task);
+    let is_copied =
+        |volume: &Volume| !volume.id.is_detached() && state.can_fail_over_with_consent(&volume.id.task);
     let there = state.volumes().on_node(name).filter(|volume| !is_copied(volume));
     let volumes: Vec<VolumeId> = there.map(|volume| volume.id.clone()).collect();
     if !force && !volumes.is_empty() {

@@ -185,6 +185,7 @@ pub(super) fn mark_lost(state: &mut State, name: &NodeName, session: u64) -> OpR
     let now_ms = state.clock_ms();
     state.edit_node(name, |node| {
         node.liveness = Liveness::Lost;
+        node.expired_lease_ms = 0;
         node.silent = false;
         node.since_ms = now_ms;
     });

@@ -117,7 +117,10 @@ mod tests {
         );
         assert_eq!(plan_record_volumes(&state, &node, &all), None);
         let events = format!("{:?}", state.events());
-        for expected in ["last written at 1970-01-01T00:01:01.500Z", "volume attach db-0/data.1 db-0/data`"] {
+        for expected in [
+            "last written at 1970-01-01T00:01:01.500Z",
+            "volume attach db-0.default/data.1 db-0.default/data`",
+        ] {
             assert!(events.contains(expected), "{events}");
         }
     }

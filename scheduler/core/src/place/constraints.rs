@@ -192,12 +192,12 @@ impl Constraints {
         }
     }
 
-    /// No task migrates to a failing node. One starts there only if it has no better place, since it
-    /// may still be of some use.
+    /// A task goes to a failing node only if it has no better place, since it may still be of some use there.
     fn check_probes(&self, snapshot: &ClusterSnapshot<'_>, node: &Node) -> Result<(), PlacementBlocker> {
         for probe in node.faults.keys().filter(|probe| self.needs.depends_on(probe)) {
             let has_choice = self.needs.pinned.is_none() && snapshot.state().failing_percent(probe) < 100;
-            if has_choice || self.needs.source_node.is_some() || *probe == NodeProbe::Disk {
+            let cuts_connections = self.needs.source_node.is_some() && *probe == NodeProbe::Overlay;
+            if has_choice || cuts_connections || *probe == NodeProbe::Disk {
                 return Err(PlacementBlocker::Fault { probe: probe.clone() });
             }
         }

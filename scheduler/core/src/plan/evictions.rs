@@ -74,6 +74,11 @@ fn suffering<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<(Vec<&'a
 fn overcommitting<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<(Vec<&'a Task>, String)> {
     let capacity = node.info.allocatable();
     check_capacity(snapshot.state().used(&node.name), capacity).err()?;
+    let state = snapshot.state();
+    if state.tasks_on(&node.name).any(|task| !state.is_wanted(&task.id)) {
+        return None;
+    }
+
     let blocker =
         check_capacity(snapshot.reserved(&node.name, Horizon::AfterDepartures).amounts, capacity).err()?;
 

@@ -47,8 +47,7 @@ impl Cluster {
         self.ctl(&["local", "reboot", node]).map(drop)
     }
 
-    /// Mounts a machine's disk.
-    pub fn attach_disk(&self, node: &str) -> Result<()> {
+    pub(super) fn attach_disk(&self, node: &str) -> Result<()> {
         self.in_member_dir(node, MOUNT)
     }
 

@@ -15,6 +15,9 @@ use crate::TWO_NODES;
 const NODE: &str = "node-1";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
+const SERVER: &str =
+    "import socket, sys; s = socket.create_server(('', 9000)); print('ready'); sys.stdin.read()";
+
 /// Nothing outside the network namespace is writable.
 const ENTER: &str = r#"
 mount -t tmpfs none "$0/run"
@@ -55,10 +58,7 @@ fn campaign_works_beside_docker() -> Result<()> {
 fn campaign_works_beside_networkd() -> Result<()> {
     with_cluster("networkd", TWO_NODES, |cluster| {
         // A connection that began on another node needs a routing rule.
-        let server = format!(
-            "import socket, sys; s = socket.create_server(('{CLIENT}', 9000)); print('ready'); sys.stdin.read()"
-        );
-        let _server = cluster.start_script(&server, &[])?;
+        let _server = cluster.start_script(SERVER, &[])?;
         cluster.import("busybox")?;
         cluster.ctl(&["cordon", NODE])?;
         cluster.apply(&shell("app", 1, &format!("sleep 9999 | nc {CLIENT} 9000")))?;
@@ -102,7 +102,8 @@ fn check_firewall(program: &str, start: &str) -> Result<()> {
 
 /// Checks DNS, egress, the published port and the status.
 fn wait_until_working(cluster: &Cluster) -> Result<()> {
-    let inside = format!("nslookup -type=a app. && ping -c1 -W1 {CLIENT}");
+    let inside = format!("nslookup -type=a app. && nc -w1 {CLIENT} 9000 -e true");
+    let _server = cluster.start_script(SERVER, &[])?;
     let outside = format!("curl -fsS -m2 --noproxy '*' {}:8080/hosts", cluster.member(NODE)?.underlay());
 
     wait::until_ok("the task's network to work", WAIT_TIMEOUT, || {

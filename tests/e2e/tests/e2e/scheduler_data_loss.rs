@@ -251,7 +251,13 @@ fn campaign_survivor_of_three_machines_takes_over() -> Result<()> {
         }
 
         cluster.wait_for_output(&["cluster", "status"], "nodes 1 of 1 ready, tasks 3 of 3 running")?;
-        dead.iter().try_for_each(|node| cluster.attach_disk(node))
+
+        // The audit needs all machines.
+        for node in dead {
+            fs::remove_file(cluster.dir().join(node).join("disk"))?;
+            cluster.restore_power(node)?;
+        }
+        Ok(())
     })
 }
 
@@ -260,18 +266,18 @@ fn campaign_survivor_of_three_machines_takes_over() -> Result<()> {
 fn campaign_restore_with_a_rotated_key_is_refused() -> Result<()> {
     with_machines("rotated", |cluster| {
         follow_runbook(cluster, "Back up the cluster's state")?;
-        let key_file = cluster.dir().join("scheduler-1/cluster.key");
-        let old_key = fs::read(&key_file)?;
+        let key_files = SCHEDULERS.map(|name| cluster.dir().join(name).join("cluster.key"));
+        let old_key = fs::read(&key_files[0])?;
         cluster.ctl(&["cluster", "rotate-key"])?;
-        let new_key = fs::read(&key_file)?;
+        let new_key = fs::read(&key_files[0])?;
         back_up(cluster, "newest")?;
 
-        fs::write(&key_file, old_key)?;
+        key_files.iter().try_for_each(|file| fs::write(file, &old_key))?;
         restore(cluster, None)?;
         let refusal = follow_runbook(cluster, "Restore a backup").err().context("the backup was restored")?;
         ensure!(refusal.to_string().contains("with the newest key"), "{refusal}");
 
-        fs::write(&key_file, new_key)?;
+        key_files.iter().try_for_each(|file| fs::write(file, &new_key))?;
         restore(cluster, Some("newest"))?;
         cluster.up()
     })

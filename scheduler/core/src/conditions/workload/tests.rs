@@ -129,8 +129,8 @@ fn crash_loop_fails_outside_of_a_rollout() {
 #[test]
 fn paused_rollout_fails_until_it_is_resumed() {
     let failure = TaskFailure { task: id(1), reason: "exited".into(), last_logs: "no config\nbye".into() };
-    let halted = "failed RolloutFailed: revision 2 failed; the rollout is halted. Run `clusterctl rollout undo web` to \
-        roll back, or `clusterctl rollout resume web` to continue\ntask/web-1: exited\n  | no config\n  | bye";
+    let halted = "failed RolloutFailed: revision 2 failed; the rollout is halted. Run `clusterctl rollout undo web.default` to \
+        roll back, or `clusterctl rollout resume web.default` to continue\ntask/web-1: exited\n  | no config\n  | bye";
     for (rollout, failure, expected) in [
         (rollout(true), None, "failed RolloutPaused: the rollout is paused"),
         (rollout(true), Some(&failure), halted),
