@@ -1,8 +1,10 @@
 //! Building blocks of the agent's gRPC calls and handlers: clients, response streams and error statuses.
 
 use crate::machine::Machine;
+use agent_core::fence::PeerSilence;
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
+use dray_linux::clock::boot_ms;
 use dray_model::NodeName;
 use dray_model::assignment::PeerNode;
 use dray_proto::connect::ExpectedPeer;
@@ -38,12 +40,12 @@ pub(crate) fn peer_client(
 }
 
 /// Asks a peer for how long it has heard from no leader. `None` means that it didn't respond.
-pub(crate) async fn ask_silence(machine: &Machine, name: &NodeName, peer: &PeerNode) -> Option<u64> {
+pub(crate) async fn ask_silence(machine: &Machine, name: &NodeName, peer: &PeerNode) -> Option<PeerSilence> {
     const CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
 
     let mut client = peer_client(machine, name, peer.peer_address).ok()?;
     let answer = tokio::time::timeout(CONTACT_TIMEOUT, client.contact(ContactRequest {})).await.ok()?.ok()?;
-    Some(answer.into_inner().silence_ms)
+    Some(PeerSilence { silence_ms: answer.into_inner().silence_ms, received_ms: boot_ms() })
 }
 
 /// Converts the status that a server returned to an error with only its message.

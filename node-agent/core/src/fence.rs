@@ -28,13 +28,20 @@ pub struct NodeLease {
     pub heard_ms: u64,
 }
 
+/// A peer's [`NodeLease::silence_ms`], and when this node received it.
+#[derive(Debug, Clone, Copy)]
+pub struct PeerSilence {
+    pub silence_ms: u64,
+    pub received_ms: u64,
+}
+
 impl NodeLease {
     /// Returns when the lease of a task expires, which may ask for a longer one than the node's.
     pub fn expiry_ms(&self, task_lease_ms: u64) -> u64 {
         self.renewed_ms.map_or(0, |renewed_ms| renewed_ms.saturating_add(self.duration_ms.max(task_lease_ms)))
     }
 
-    /// Lets the lease begin anew: when a heartbeat was sent, or when the peers were asked.
+    /// Restarts the lease: when a heartbeat was sent, or when the peers were asked.
     pub fn renew(&mut self, at_ms: u64) {
         self.renewed_ms = self.renewed_ms.max(Some(at_ms));
     }
@@ -49,17 +56,17 @@ impl NodeLease {
         is_due && self.silence_ms(now_ms) >= self.duration_ms / 2
     }
 
-    /// Whether the peers' answers, all received by `now_ms`, prove that the node isn't lost. Each is a
-    /// peer's [`Self::silence_ms`], or `None` if it didn't respond.
-    pub fn is_outage(&self, answers: &[Option<u64>], now_ms: u64) -> bool {
+    /// Whether the peers' answers prove that the node isn't lost. `None` stands for a peer that didn't respond.
+    pub fn is_outage(&self, answers: &[Option<PeerSilence>]) -> bool {
         let Some(renewed_ms) = self.renewed_ms else { return false };
-        let age_ms = now_ms.saturating_sub(renewed_ms);
+        let is_long = |answer: &&PeerSilence| {
+            // A tenth of the age and of the lease allows for clocks that run at different speeds.
+            let age_ms = answer.received_ms.saturating_sub(renewed_ms);
+            let since_possible_loss_ms = (age_ms + age_ms / 10).saturating_sub(self.duration_ms * 2 / 5);
+            answer.silence_ms >= since_possible_loss_ms.max(self.duration_ms / 4 * 3)
+        };
 
-        // A tenth of the age and of the lease allows for clocks that run at different speeds.
-        let since_possible_loss_ms = (age_ms + age_ms / 10).saturating_sub(self.duration_ms * 2 / 5);
-        let required_ms = since_possible_loss_ms.max(self.duration_ms / 4 * 3);
-        let silent = answers.iter().flatten().filter(|silence_ms| **silence_ms >= required_ms).count();
-
+        let silent = answers.iter().flatten().filter(is_long).count();
         2 * (silent + 1) > answers.len() + 1
     }
 }
@@ -78,7 +85,7 @@ mod tests {
 
     #[test]
     fn outage_needs_a_majority_that_has_been_silent_long_enough() {
-        for (case, answers, now_ms, expected) in [
+        for (case, silences, received_ms, expected) in [
             ("alone", &[][..], 108_000, true),
             ("two of three", &[Some(8_000), None], 108_000, true),
             ("two of four", &[Some(8_000), None, None], 108_000, false),
@@ -87,8 +94,10 @@ mod tests {
             ("expired during an outage", &[Some(90_000), None], 160_000, true),
             ("expired before the outage", &[Some(50_000), Some(50_000)], 160_000, false),
         ] {
-            assert_eq!(LEASE.is_outage(answers, now_ms), expected, "{case}");
+            let answer = |silence_ms| PeerSilence { silence_ms, received_ms };
+            let answers: Vec<_> = silences.iter().map(|silence| silence.map(answer)).collect();
+            assert_eq!(LEASE.is_outage(&answers), expected, "{case}");
         }
-        assert!(!NodeLease::default().is_outage(&[], 1));
+        assert!(!NodeLease::default().is_outage(&[]));
     }
 }

@@ -20,7 +20,7 @@ mod work;
 use crate::fabric::{Fabric, Host, Packet, SimEvent};
 use crate::kernel::{Container, ContainerState, Kernel};
 use crate::user::JOB;
-use agent_core::fence::NodeLease;
+use agent_core::fence::{NodeLease, PeerSilence};
 use agent_core::observed::LocalMigration;
 use agent_core::reconcile::{mark_started, reconcile_restarts};
 use agent_core::{Instance, InstanceEvent, InstanceStage, ObservedState, StatusReports, reconcile};
@@ -395,7 +395,10 @@ impl Node {
             }
             PeerMessage::LeaderAge { query, silence_ms } => {
                 if let Some(open) = self.agent.query.as_mut().filter(|open| open.number == query) {
-                    open.answers.insert(from, silence_ms);
+                    open.answers.insert(
+                        from,
+                        PeerSilence { silence_ms, received_ms: self.clock.local(fabric.now_ms) },
+                    );
                 }
             }
             PeerMessage::Pages(round) => self.on_round(from, round, None, fabric),

@@ -2,6 +2,7 @@
 
 use super::{Node, NodeTimer, PeerMessage, number_of};
 use crate::fabric::Fabric;
+use agent_core::fence::PeerSilence;
 use dray_model::ids::InstanceId;
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use std::collections::BTreeMap;
 pub(super) struct LeaderQuery {
     pub(super) number: u64,
     asked_ms: u64,
-    pub(super) answers: BTreeMap<u64, u64>,
+    pub(super) answers: BTreeMap<u64, PeerSilence>,
 }
 
 impl Node {
@@ -47,7 +48,7 @@ impl Node {
         };
         let peers = self.assignment.peers.keys().filter_map(number_of);
         let answers: Vec<_> = peers.map(|peer| question.answers.get(&peer).copied()).collect();
-        if self.lease.is_outage(&answers, self.clock.local(fabric.now_ms)) {
+        if self.lease.is_outage(&answers) {
             fabric.note(|| format!("node-{} extends its lease without a leader", self.id));
             self.lease.renew(question.asked_ms);
             self.renew_leases();
