@@ -142,3 +142,15 @@ async fn empty_scheduler_takes_no_orders_from_the_network() {
     assert_refused(refused, Reason::PermissionDenied, "as root on its machine");
     lab.bootstrap(1).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scheduler_exits_if_its_listener_is_destroyed() {
+    let (mut lab, _) = TestCluster::start_single().await;
+    let address = lab.status(1).await.schedulers.remove(0).address;
+    std::process::Command::new("ss")
+        .args(["--kill", "--tcp", "--listening", "src", &address])
+        .output()
+        .unwrap();
+
+    assert_eq!(lab.wait_for_exit(1).await, Some(1));
+}

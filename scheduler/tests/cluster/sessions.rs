@@ -39,7 +39,10 @@ async fn lost_node_tasks_are_rescheduled() {
     let lab = TestCluster::start();
     let mut agents = [FakeAgent::attach(&lab, "node-1").await, FakeAgent::attach(&lab, "node-2").await];
     let leader = lab.leader().await;
-    WorkloadServiceClient::new(lab.admin(leader)).apply_workload(workload("redis", 1)).await.unwrap();
+    let mut request = workload("redis", 1);
+    request.workload.as_mut().unwrap().spec.as_mut().unwrap().lease =
+        dray_proto::time::duration(Duration::from_secs(1));
+    WorkloadServiceClient::new(lab.admin(leader)).apply_workload(request).await.unwrap();
     let first = until("the task to be scheduled", || async {
         Some(task(&lab, "redis-0").await.node).filter(|n| !n.is_empty())
     });

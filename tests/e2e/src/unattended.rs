@@ -26,6 +26,8 @@ pub enum MachineFault {
     Power,
     Disk,
     Link,
+    /// The node reaches clients and other nodes, but no other scheduler.
+    Partition,
     /// The agent is down for 20 seconds.
     Agent,
     /// Another firewall drops VXLAN.
@@ -145,7 +147,7 @@ impl MachineFault {
         Duration::from_secs(match self {
             MachineFault::Agent | MachineFault::Flush => 20,
             MachineFault::Overlay | MachineFault::Forwarding => 50,
-            MachineFault::Power | MachineFault::Disk | MachineFault::Link => 80,
+            MachineFault::Power | MachineFault::Disk | MachineFault::Link | MachineFault::Partition => 80,
         })
     }
 
@@ -153,7 +155,8 @@ impl MachineFault {
         match self {
             MachineFault::Power => cluster.cut_power(node),
             MachineFault::Disk => cluster.fail_disk(node),
-            MachineFault::Link => cluster.set_partitioned(node, true),
+            MachineFault::Link => cluster.ctl(&["local", "cut", node]).map(drop),
+            MachineFault::Partition => cluster.set_partitioned(node, true),
             MachineFault::Agent => cluster.kill(node),
             MachineFault::Overlay => cluster.sh(node, &drop_packets("input", "udp dport 4789")).map(drop),
             MachineFault::Forwarding => cluster.sh(node, &drop_packets("forward", "")).map(drop),
@@ -168,7 +171,8 @@ impl MachineFault {
                 cluster.cut_power(node)?;
                 cluster.restore_power(node)
             }
-            MachineFault::Link => cluster.set_partitioned(node, false),
+            MachineFault::Link => cluster.ctl(&["local", "join", node]).map(drop),
+            MachineFault::Partition => cluster.set_partitioned(node, false),
             MachineFault::Agent => cluster.ctl(&["local", "start", node]).map(drop),
             MachineFault::Overlay | MachineFault::Forwarding => cluster.sh(node, ACCEPT_PACKETS).map(drop),
             MachineFault::Flush => Ok(()),

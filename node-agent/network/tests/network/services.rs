@@ -176,3 +176,23 @@ fn non_service_addresses_are_unchanged() {
         "addresses that are not service IPs should be unchanged"
     );
 }
+
+#[test]
+fn consecutive_udp_sockets_choose_different_tasks() {
+    let group = TestCgroup::new("cookies");
+    let server = UdpSocket::bind((TASKS[0], 0)).unwrap();
+    server.set_read_timeout(Some(std::time::Duration::from_millis(200))).unwrap();
+    let port = server.local_addr().unwrap().port();
+    let mut services = ServiceTable::new().unwrap();
+    services.replace(&[(SHOP, service(&TASKS[..2], false))].into()).unwrap();
+    services.attach(&group.0, range(), RESOLVER).unwrap();
+
+    group.run(|| {
+        for _ in 0..40 {
+            UdpSocket::bind("0.0.0.0:0").unwrap().send_to(b"?", (SHOP, port)).unwrap();
+        }
+    });
+
+    let received = std::iter::from_fn(|| server.recv(&mut [0]).ok()).count();
+    assert!((1..40).contains(&received), "one of two tasks got {received} of 40");
+}

@@ -113,6 +113,7 @@ scripts!(
     transactions,
     namespaces,
     quotas,
+    stopped_tasks,
     manual_migration,
     pending_replica,
     overcommitted,

@@ -128,6 +128,7 @@ pub(crate) fn op(op: &Op) -> String {
         }
         Op::Autoscale { name, reason, .. } => format!("autoscale {name} {reason}"),
         Op::RecordEvent { object, reason, message } => format!("{reason} {object} {message}"),
+        Op::MoveVolume { id, node } => format!("move {id} to {node}"),
         _ => panic!("not a planner command: {op:?}"),
     }
 }
