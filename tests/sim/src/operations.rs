@@ -106,6 +106,11 @@ fn upgrade(world: &mut World) -> Result<(), InvariantViolation> {
 
 /// Restarts an agent or cuts its link while all schedulers are down.
 fn lose_leader(world: &mut World) -> Result<(), InvariantViolation> {
+    // A node that lost the leader well before the others can't rule out that it was declared lost.
+    if !world.nodes.values().all(|node| node.is_in_contact(world.fabric.now_ms)) {
+        return Ok(());
+    }
+
     let start_ms = world.fabric.now_ms;
     for scheduler in world.schedulers.values_mut() {
         scheduler.crash(Some(OUTAGE_MS), &mut world.fabric);

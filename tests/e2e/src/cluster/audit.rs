@@ -92,7 +92,7 @@ impl Cluster {
             let expected = self.expected()?;
             self.audit_checkpoints()?;
             let (volumes, processes) = (self.volumes()?, process::all());
-            for node in self.node_names() {
+            for node in self.node_names().into_iter().filter(|node| self.has_power(node)) {
                 let wanted = expected.get(&node).cloned().unwrap_or_default();
                 self.audit_node(&node, &wanted, &volumes, &processes).with_context(|| node.clone())?;
             }

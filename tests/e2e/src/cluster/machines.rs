@@ -47,6 +47,10 @@ impl Cluster {
         self.ctl(&["local", "reboot", node]).map(drop)
     }
 
+    pub(super) fn has_power(&self, node: &str) -> bool {
+        !self.dir().join(node).join("config.off").exists()
+    }
+
     pub(super) fn attach_disk(&self, node: &str) -> Result<()> {
         self.in_member_dir(node, MOUNT)
     }

@@ -252,11 +252,6 @@ fn campaign_survivor_of_three_machines_takes_over() -> Result<()> {
 
         cluster.wait_for_output(&["cluster", "status"], "nodes 1 of 1 ready, tasks 3 of 3 running")?;
 
-        // The audit needs all machines.
-        for node in dead {
-            fs::remove_file(cluster.dir().join(node).join("disk"))?;
-            cluster.restore_power(node)?;
-        }
         Ok(())
     })
 }

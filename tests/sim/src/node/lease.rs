@@ -15,6 +15,11 @@ pub(super) struct LeaderQuery {
 }
 
 impl Node {
+    /// Whether the node's latest heartbeats were acknowledged.
+    pub(crate) fn is_in_contact(&self, now_ms: u64) -> bool {
+        self.lease.renewed_ms.is_some_and(|renewed_ms| self.clock.local(now_ms) < renewed_ms + 1_200)
+    }
+
     /// Passes the current lease expiry to the shims of all leased tasks.
     pub(super) fn renew_leases(&mut self) {
         for task in self.assignment.tasks.values().filter(|task| task.on_node_loss.is_leased()) {
