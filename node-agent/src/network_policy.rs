@@ -162,7 +162,7 @@ impl PolicyEnforcer {
                 changed = assignment.changed() => changed.context("the agent's main loop (node actor) has exited")?,
                 _ = known.changed() => {}
                 () = sleep_until(applied.reload_at.unwrap_or_else(Instant::now)), if applied.reload_at.is_some() => {}
-                _ = checks.tick() => repair_host(&machine, &mut applied).await,
+                _ = checks.tick() => repair_host(&machine, &mut applied).await?,
             }
         }
     }
@@ -183,11 +183,13 @@ impl PolicyEnforcer {
     }
 }
 
-async fn repair_host(machine: &Machine, applied: &mut AppliedState) {
-    if let Ok(network) = machine.network()
-        && let Err(error) = network.repair().await
-    {
-        tracing::error!("failed to repair the node's network: {:#}", anyhow!(error));
+/// Fails if only a restart of the agent can repair the network.
+async fn repair_host(machine: &Machine, applied: &mut AppliedState) -> Result<()> {
+    let Ok(network) = machine.network() else { return Ok(()) };
+    match network.repair().await {
+        Ok(true) => {}
+        Ok(false) => anyhow::bail!("one of Dray's network interfaces was deleted; the agent must restart"),
+        Err(error) => tracing::error!("failed to repair the node's network: {:#}", anyhow!(error)),
     }
 
     let is_current = machine.blocking(|machine| Ok(machine.network()?.check_firewall()?)).await;
@@ -197,6 +199,7 @@ async fn repair_host(machine: &Machine, applied: &mut AppliedState) {
         );
         applied.rules = None;
     }
+    Ok(())
 }
 
 /// Updates the WireGuard peers if this node uses encryption, and logs nodes that are unreachable because

@@ -78,7 +78,7 @@ pub struct NodeNetwork {
 }
 
 /// Interface indexes of the bridges, VXLAN tunnel and veths that Dray creates once per node.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct NodeLinks {
     pub(crate) bridge: u32,
     pub(crate) void: u32,
@@ -162,13 +162,14 @@ impl NodeNetwork {
         Ok(network)
     }
 
-    /// Undoes what other programs have done to Dray's interfaces and routing rules.
-    pub async fn repair(&self) -> Result<(), LinkError> {
+    /// Undoes what other programs have done to Dray's interfaces and routing rules. Returns `false` if an interface
+    /// had been deleted: the sockets and entries of this value are then useless.
+    pub async fn repair(&self) -> Result<bool, LinkError> {
         if self.spec.is_encrypted {
             ensure_wireguard_route(&self.netlink, self.spec.port).await?;
         }
         self.repair_gateway_rules().await?;
-        ensure_links(&self.netlink, &self.spec, self.mtu()).await.map(drop)
+        Ok(ensure_links(&self.netlink, &self.spec, self.mtu()).await? == self.links)
     }
 
     pub fn spec(&self) -> &NodeSpec {

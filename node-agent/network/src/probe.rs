@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use ipnet::Ipv4Net;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
 
-use crate::address::Mac;
+use crate::address::{Mac, host_end_name};
 use crate::bridge::BRIDGE;
 use crate::floating::uplinks;
 use crate::netlink::LinkError;
@@ -72,6 +72,12 @@ impl NodeNetwork {
         let listed = self.namespace().run(|| tool::run("nft", &["list", "chains"], ""));
         let chains = listed.ok().and_then(Result::ok).map(|output| output.stdout).unwrap_or_default();
         remedy(&String::from_utf8_lossy(&chains))
+    }
+
+    /// Returns a task instance whose interface is on no bridge, because somebody has deleted that.
+    pub async fn unplugged_instance(&self) -> Result<Option<String>, LinkError> {
+        let mut unplugged = self.netlink.list().await?.into_iter().filter(|link| link.controller.is_none());
+        Ok(unplugged.find_map(|link| link.alias.filter(|alias| host_end_name(alias) == link.name)))
     }
 
     /// Lists the machine's addresses whose interfaces have a carrier.

@@ -19,6 +19,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One peer that answers shows that the fault isn't on this node.
 pub(super) async fn check_overlay(machine: &Machine, assignment: &Assignment) -> Result<()> {
+    if let Some(instance) = machine.network()?.unplugged_instance().await? {
+        anyhow::bail!("{instance} has lost its bridge; migrate or restart the node's tasks");
+    }
+
     let mut unreachable = Vec::new();
     for (name, peer) in &assignment.peers {
         let address = peer.overlay_ip;

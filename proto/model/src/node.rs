@@ -167,6 +167,11 @@ impl Node {
         self.is_ready() && !self.silent
     }
 
+    /// Whether the node responds, and other nodes reach its tasks.
+    pub fn is_reachable(&self) -> bool {
+        self.is_responsive() && !self.faults.contains_key(&NodeProbe::Overlay)
+    }
+
     /// Whether the node no longer runs any task with this lease.
     pub fn has_expired(&self, lease_ms: u64) -> bool {
         !self.is_ready() && (self.off || self.deleting || lease_ms <= self.expired_lease_ms)

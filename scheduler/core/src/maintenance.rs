@@ -110,7 +110,7 @@ pub fn blocker(state: &State, spec: &MaintenanceSpec, node: &Node, seen: &Observ
         0 => format!("{task} can't leave {name}: {reason}{remedy}"),
         more => format!("{task} and {more} more can't leave {name}: {reason}{remedy}"),
     });
-    quorum_blocker(state, spec, node, seen).or(stays)
+    quorum_blocker(state, spec, node, seen).or_else(|| broken_machine(state)).or(stays)
 }
 
 fn quorum_blocker(state: &State, spec: &MaintenanceSpec, node: &Node, seen: &Observation) -> Option<String> {
@@ -278,6 +278,16 @@ fn drained(state: &State, node: &Node) -> StepStatus {
         }
         Some(_) | None => StepStatus::Done,
     }
+}
+
+/// Names a machine that has failed since its turn, perhaps because of it.
+fn broken_machine(state: &State) -> Option<String> {
+    let open = state.open_maintenance()?;
+    let mut done =
+        open.nodes.iter().filter(|name| !open.pending.contains(*name)).filter_map(|name| state.node(name));
+    let name = &done.find(|node| !node.is_responsive() || state.faults_of(node).next().is_some())?.name;
+
+    Some(format!("{name} has failed since its turn; see `clusterctl describe node {name}`"))
 }
 
 fn is_needed_as_witness(state: &State, node: &Node) -> bool {

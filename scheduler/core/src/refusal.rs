@@ -274,7 +274,8 @@ pub enum Refusal {
     NodeReady { node: NodeName },
     /// Deleting the node would restart its tasks elsewhere, with empty volumes.
     #[error(
-        "tasks are waiting for node {node} to come back: {}; run `clusterctl node off {node}` first, or use `--force` to abandon their data and reschedule them",
+        "tasks are waiting for node {node} to come back: {}; if its machine is off, run `clusterctl node off {node}` first; \
+         `--force` also abandons the data that has no replica",
         tasks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     NodeHasTasks {

@@ -339,9 +339,9 @@ impl State {
         (ended || (leased && expired)) && !self.is_fenced(task)
     }
 
-    /// Whether a task has reported that it is ready, and its node still responds.
+    /// Whether a task has reported that it is ready, and its node is still reachable.
     pub fn is_task_ready(&self, task: &Task) -> bool {
-        task.observed.is_ready() && self.node_of(task).is_some_and(Node::is_responsive)
+        task.observed.is_ready() && self.node_of(task).is_some_and(Node::is_reachable)
     }
 
     /// Whether a task has exited permanently. Its container won't be restarted, even if its node is lost.

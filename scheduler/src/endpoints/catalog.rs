@@ -180,7 +180,9 @@ fn is_ready(state: &State, task: &Task) -> bool {
     let is_alone = || state.workload(&task.id.workload).is_some_and(|workload| workload.wanted() == 1);
     let may_serve = task.observed.phase == TaskPhase::Unknown && !task.observed.unready && is_alone();
 
-    (task.observed.is_ready() || may_serve) && task.desired == DesiredState::Run
+    (task.observed.is_ready() || may_serve)
+        && (!state.is_isolated(task) || is_alone())
+        && task.desired == DesiredState::Run
 }
 
 /// Returns whether a task has no container that could still hold connections. A task on a lost node may still

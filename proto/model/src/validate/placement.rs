@@ -29,6 +29,7 @@ pub(super) fn check_placement(found: &mut Violations<'_>, name: &str, spec: &Wor
         found.check(!template.affinity.names_workloads(), "template.affinity", problem);
         found.check(template.topology_spread.is_empty(), "template.topologySpread", problem);
     }
+    found.check_duration("lease", spec.lease.unwrap_or_default(), Duration::ZERO..=DAY);
     if let Some(autoscaling) = &spec.autoscaling {
         found.check(spec.kind == WorkloadKind::Service, "autoscaling", "is only allowed for `type: service`");
         check_autoscaling(&mut found.within("autoscaling"), autoscaling);

@@ -171,7 +171,7 @@ pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> O
     if destination.is_some() {
         if !group.is_idle() && group.task().is_some_and(|task| task.desired == DesiredState::Run) {
             return refuse(format!(
-                "is in use; run `clusterctl migrate {:#} --to {to}` to migrate it with its task",
+                "is in use; run `clusterctl migrate {:#} --to {to}` to migrate it with its task, or scale the workload to 0 first",
                 id.task
             ));
         }

@@ -32,15 +32,7 @@ pub(super) fn change(state: &mut State, change: &MaintenanceChange) -> OpResult 
         MaintenanceChange::Note { attempt, message } => {
             Maintenance { message: message.clone(), message_ms: now_ms, ..running(*attempt)? }
         }
-        MaintenanceChange::Fail { attempt, message } => {
-            let failed = Maintenance {
-                phase: MaintenancePhase::Failed,
-                message: message.clone(),
-                ..running(*attempt)?
-            };
-            failed.current().inspect(|node| state.warn(*node, "MaintenanceFailed", message));
-            failed
-        }
+        MaintenanceChange::Fail { attempt, message } => fail(state, running(*attempt)?, message),
     };
     state.set_maintenance(next);
     Ok(Reply::Done)
@@ -169,6 +161,19 @@ fn release(state: &mut State, maintenance: &Maintenance) {
     if let Some(node) = maintenance.current().filter(is_open).filter(|_| !maintenance.was_cordoned) {
         let _exists = nodes::uncordon(state, node);
     }
+}
+
+fn fail(state: &mut State, running: Maintenance, why: &str) -> Maintenance {
+    let down = running.drained.iter().find(|id| state.task(id).is_some_and(|task| state.is_waiting(task)));
+    let message = match down {
+        Some(task) => format!("{why}; {task} is still stopped"),
+        None => why.into(),
+    };
+    if let Some(node) = running.current() {
+        state.warn(node, "MaintenanceFailed", &message);
+    }
+
+    Maintenance { phase: MaintenancePhase::Failed, message, ..running }
 }
 
 fn end_outage(state: &mut State, maintenance: &Maintenance) {

@@ -13,7 +13,7 @@ use crate::state::{State, has_stopped};
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::maintenance::Maintenance;
 use dray_model::node::{DrainDeadline, LabelChanges, NodeInfo};
-use dray_model::node_probe::{NodeFault, ProbeFailures};
+use dray_model::node_probe::{NodeFault, NodeProbe, ProbeFailures};
 use dray_model::{Liveness, MigrationPhase, Node, Task, TaskPhase};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -417,6 +417,14 @@ pub(super) fn record_faults(state: &mut State, name: &NodeName, failures: &Probe
         node.faults = faults;
         node.unprobed = false;
     });
+
+    // Whether these nodes' tasks get connections depends on how many of them there are.
+    if before.contains_key(&NodeProbe::Overlay) != failures.contains_key(&NodeProbe::Overlay) {
+        let affected = state.nodes().values().filter(|node| node.name == *name || !node.is_reachable());
+        for node in affected.map(|node| node.name.clone()).collect::<Vec<_>>() {
+            state.announce_tasks_on(&node);
+        }
+    }
 }
 
 /// Records whether a node's disk is nearly full.

@@ -51,17 +51,23 @@ pub fn explain_task(state: &State, loads: &ClusterLoad, task: &Task, now_ms: u64
                 .unwrap_or_else(|| "no further migration or preemption would make the task fit".into());
             all.extend([("Pending", reason(state, task)), ("Capacity", remedy)]);
         }
+        Some(node) if !node.is_responsive() => all.push(("Unknown", reason(state, task))),
         Some(node) => {
             if let Some(TaskLoad { demand, .. }) = loads.task(&task.id) {
                 let (cpu, memory) = (cores(demand.cpu[0]), mebibytes(demand.memory_bytes).0 >> 20);
                 all.push(("Usage", format!("{cpu}, {memory} MiB of memory")));
             }
             all.push(("Node", format!("{}: {}", node.name, describe(&planner, loads.nodes.get(&node.name)))));
+            all.extend(failing_probes(state, node));
             all.push(verdict(&mut planner, task, node));
         }
     }
     all.extend(caveat(&planner));
     all
+}
+
+fn failing_probes(state: &State, node: &Node) -> Vec<Explanation> {
+    state.faults_of(node).map(|(probe, fault)| ("Failing", format!("{probe}: {}", fault.message))).collect()
 }
 
 /// Explains a node's load, and the balancer's decision for each of its busiest tasks.
@@ -76,9 +82,7 @@ pub fn explain_node(state: &State, loads: &ClusterLoad, node: &Node, now_ms: u64
     for (_, why) in closed.iter().filter(|(applies, _)| *applies) {
         all.push(("Closed", format!("accepts no new tasks: {why}")));
     }
-    all.extend(
-        state.faults_of(node).map(|(probe, fault)| ("Failing", format!("{probe}: {}", fault.message))),
-    );
+    all.extend(failing_probes(state, node));
     for taint in &node.taints {
         all.push(("Taint", format!("accepts only tasks that tolerate {taint}")));
     }

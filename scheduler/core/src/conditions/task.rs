@@ -70,8 +70,8 @@ fn ready(state: &State, task: &Task) -> Condition {
     if is_ready(state, task) {
         return Condition::met(READY, status(task), "");
     }
-    if state.node_of(task).is_some_and(|node| node.silent) && task.observed.is_ready() {
-        return Condition::unmet(READY, "NodeSilent", crate::place::waiting::reason(state, task));
+    if state.node_of(task).is_some_and(|node| !node.is_reachable()) && task.observed.is_ready() {
+        return Condition::unmet(READY, "NodeUnreachable", crate::place::waiting::reason(state, task));
     }
     let reason = if task.restore.is_some() { "Restoring" } else { status(task) };
     let failure = suspension(task).or_else(|| final_exit(task));

@@ -6,6 +6,7 @@ use crate::place::{ClusterSnapshot, Constraints, Horizon, Ranking, TaskRequireme
 use crate::replication::{FailoverBlocker, VolumeGroup};
 use crate::state::{State, has_stopped};
 use dray_model::ids::{CheckpointName, NodeName, WorkloadName};
+use dray_model::node_probe::NodeProbe;
 use dray_model::{Task, Workload};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -70,13 +71,32 @@ pub(crate) fn silent_reason(node: &NodeName) -> String {
 fn unreachable_reason(state: &State, task: &Task) -> Option<String> {
     let node = state.node_of(task).filter(|_| !has_stopped(task))?;
     let name = &node.name;
+    if node.silent {
+        return Some(silent_reason(name));
+    }
     if node.is_ready() {
-        return node.silent.then(|| silent_reason(name));
+        return node
+            .faults
+            .get(&NodeProbe::Overlay)
+            .map(|fault| format!("unreachable on {name}: {}", fault.message));
     }
 
     let grant = state.epoch_grants().get(&task.id)?;
+    if !grant.on_node_loss.is_leased() {
+        let replica = &VolumeGroup::of_slot(state, &task.id)?.complete_replica()?.node;
+        let first = if node.off {
+            String::new()
+        } else {
+            format!("if the machine is off, run `clusterctl node off {name}`, and then ")
+        };
+        return Some(format!(
+            "{name} is lost; {first}run `clusterctl volume failover {:#}` to use the replica on {replica}",
+            task.id
+        ));
+    }
+
     let lease = humantime::format_duration(Duration::from_millis(grant.lease_ms));
-    (grant.on_node_loss.is_leased() && !node.has_expired(grant.lease_ms)).then(|| {
+    (!node.has_expired(grant.lease_ms)).then(|| {
         format!(
             "{name} is lost, but may run the task for its lease of {lease}; if the machine is off, run \
              `clusterctl node off {name}`"

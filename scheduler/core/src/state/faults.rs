@@ -1,7 +1,7 @@
 //! Queries about the nodes' failing probes.
 
-use dray_model::Node;
 use dray_model::node_probe::{NodeFault, NodeProbe};
+use dray_model::{Node, Task};
 
 use super::State;
 
@@ -28,5 +28,11 @@ impl State {
             |node: &&&Node| self.faults_of(node).any(|(other, _)| other.condition() == probe.condition());
 
         100 * sample.iter().filter(fails).count() / sample.len().max(1)
+    }
+
+    /// Whether a task's node is cut off from an overlay that works for most nodes.
+    pub fn is_isolated(&self, task: &Task) -> bool {
+        self.node_of(task).is_some_and(|node| node.faults.contains_key(&NodeProbe::Overlay))
+            && self.failing_percent(&NodeProbe::Overlay) <= 50
     }
 }

@@ -198,6 +198,20 @@ fn campaign_host_changes_are_repaired_or_left() -> Result<()> {
     })
 }
 
+#[test]
+#[ignore = "waits for a probe to fail"]
+fn campaign_tasks_leave_a_deleted_bridge() -> Result<()> {
+    with_cluster("no-bridge", THREE_NODES, |cluster| {
+        let node = start(cluster, &app(1))?;
+        cluster.sh(&node, "ip link delete dray-vx && ip link delete dray0")?;
+        wait::until("the agent to exit", WAIT_TIMEOUT, || Ok(cluster.pid(&node).is_err().then_some(())))?;
+
+        cluster.ctl(&["local", "start", &node])?;
+        wait_until_gone_from(cluster, &node)?;
+        wait_until_healthy(cluster)
+    })
+}
+
 /// Has the default lease.
 fn app(replicas: u32) -> String {
     shell("app", replicas, "exec sleep 9999").replace(SHORT_LEASE, "")
