@@ -22,6 +22,7 @@ with Client(f"{sys.argv[1]}:8786") as client:
         assert client.gather(futures) == expected
         count += len(blocks)
 
-    assert count > 0 and client.gather(scattered) == blocks
+    assert client.gather(scattered) == blocks, "the scattered data has changed"
+    assert count > 0, "the migrations ended before the client had started"
     assert client.run(os.getpid) == workers, "a worker was restarted"
 print(count, "results")
