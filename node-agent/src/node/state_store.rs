@@ -129,7 +129,8 @@ impl StateStore {
     pub(crate) fn write(&self, state: &PersistedState) -> Result<()> {
         let accepted = AssignmentFile { boot_id: self.boot_id.clone(), assignment: state.assignment.clone() };
         let written = write_json(&self.assignment_path(), &accepted);
-        let (membership, schedulers) = (state.membership.clone(), state.assignment.schedulers.clone());
+        let membership = state.membership.clone();
+        let schedulers = state.assignment.schedulers.clone();
         self.write_membership(MembershipFile { membership, schedulers }).and(written)
     }
 

@@ -170,7 +170,9 @@ impl LivenessTracker {
         match self.sessions.get_mut(node) {
             Some(known) if known.number == session && !known.lost => {
                 let gap = now_ms.saturating_sub(known.last_heartbeat_ms) >= gap_ms;
-                known.since_ms = known.since_ms.filter(|_| known.has_beaten && !gap).or(Some(now_ms));
+                if gap || !known.has_beaten || known.since_ms.is_none() {
+                    known.since_ms = Some(now_ms);
+                }
                 known.has_beaten = true;
                 if !heartbeat.is_unanswered {
                     known.answered_ms = known.last_heartbeat_ms;
@@ -204,7 +206,11 @@ impl LivenessTracker {
 
     /// Returns the command that frees those tasks of a lost node whose own leases have expired.
     fn expired_lease(&mut self, state: &State, node: &Node, now_ms: u64) -> Option<Op> {
-        let session = self.sessions.get_mut(&node.name).filter(|_| !node.is_ready())?;
+        if node.is_ready() {
+            return None;
+        }
+
+        let session = self.sessions.get_mut(&node.name)?;
         let lost_for_ms = now_ms.saturating_sub(*session.lost_ms.get_or_insert(now_ms));
 
         // The extra tenth allows for clocks that run at different speeds.

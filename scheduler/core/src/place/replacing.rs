@@ -76,7 +76,11 @@ pub(crate) fn volume_destination(
     spec: &WorkloadSpec,
 ) -> Option<NodeName> {
     let state = snapshot.state();
-    let group = VolumeGroup::of_slot(state, &task.id).filter(|_| !state.is_daemon_task(task))?;
+    if state.is_daemon_task(task) {
+        return None;
+    }
+
+    let group = VolumeGroup::of_slot(state, &task.id)?;
     let volume = group.first();
     if !state.is_ready(&volume.node) || !volume.used {
         return None;

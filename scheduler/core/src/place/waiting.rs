@@ -69,7 +69,11 @@ pub(crate) fn silent_reason(node: &NodeName) -> String {
 
 /// Explains what a task on a silent or lost node waits for.
 fn unreachable_reason(state: &State, task: &Task) -> Option<String> {
-    let node = state.node_of(task).filter(|_| !has_stopped(task))?;
+    if has_stopped(task) {
+        return None;
+    }
+
+    let node = state.node_of(task)?;
     let name = &node.name;
     if node.silent {
         return Some(silent_reason(name));
@@ -106,7 +110,11 @@ fn unreachable_reason(state: &State, task: &Task) -> Option<String> {
 
 /// Returns the node to which a stopped task's volumes are on their way. The task waits for them.
 pub(crate) fn moving_to<'a>(state: &'a State, task: &Task) -> Option<&'a NodeName> {
-    let group = VolumeGroup::of_slot(state, &task.id).filter(|_| task.restore.is_none())?;
+    if task.restore.is_some() {
+        return None;
+    }
+
+    let group = VolumeGroup::of_slot(state, &task.id)?;
     let node = state.node(group.destination()?)?;
     let is_working = state.is_ready(&group.first().node) && group.first().replication_error.is_none();
     (is_working && group.may_move_to(node)).then_some(&node.name)
