@@ -27,8 +27,8 @@ fn scale() -> [usize; 3] {
 fn talk_command(name: &str, args: &[&str], extra_fields: &str) -> String {
     let command = serde_json::json!([&["/bin/dray-talk"], args].concat());
     format!(
-        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{lease: 0s, template: {{terminationGracePeriod: 0s, \
-         restart: {{mode: never}}, containers: [{{name: main, image: '{IMAGE}', command: {command}, {extra_fields}}}]}}}}}}"
+        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{type: service, lease: 0s, \
+         template: {{terminationGracePeriod: 0s, restart: {{mode: never}}, containers: [{{name: main, image: '{IMAGE}', command: {command}, {extra_fields}}}]}}}}}}"
     )
 }
 
