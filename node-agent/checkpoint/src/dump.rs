@@ -16,6 +16,7 @@ pub use checkpoint_inspect::spec::{CriuLogLevel, DumpSpec};
 use crate::escaped;
 use checkpoint_criu::{Criu, CriuSession, FastBreakpoints, SharedNamespaces, refusal};
 use checkpoint_fixups::sockets::{self, SocketError};
+use checkpoint_fixups::vdso::{self, HandlerReturns};
 use checkpoint_fixups::{chroot, terminals, vfork, waits, watches};
 use checkpoint_memory::exclude::{self, ExcludedMemory};
 use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
@@ -260,6 +261,8 @@ struct DumpRun<'a> {
     excluded: ExcludedMemory,
     exec_lock: Option<Flock<File>>,
     fixups: Option<BackgroundJob<FixupInputs>>,
+    handler_search: Option<BackgroundJob<HandlerReturns>>,
+    handler_returns: HandlerReturns,
     early_inspection: Option<EarlyInspection>,
     snapshot: Option<PendingSnapshot>,
     loopback: Option<LoopbackBlock>,
@@ -278,6 +281,8 @@ impl<'a> DumpRun<'a> {
             excluded: ExcludedMemory::new(),
             exec_lock: None,
             fixups: None,
+            handler_search: None,
+            handler_returns: HandlerReturns::new(),
             early_inspection: None,
             snapshot: None,
             loopback: None,
@@ -291,6 +296,7 @@ impl<'a> DumpRun<'a> {
             CriuEvent::PreDump => self.freeze(),
             CriuEvent::QueryExtFiles => {
                 self.recheck()?;
+                self.finish_handler_search()?;
                 waits::repeat_interrupted(criu, &self.spec.freezer)
                     .context("preserve interrupted system calls")
                     .map_err(|error| refusal(&error))?;
@@ -321,6 +327,8 @@ impl<'a> DumpRun<'a> {
             self.spec.shares.is_none().then(|| LoopbackBlock::new(self.spec.init, "dump")).transpose()?;
         let freezer = self.spec.freezer.clone();
         self.fixups = Some(BackgroundJob::spawn(move || FixupInputs::record(&freezer)));
+        let pids = self.spec.freezer.pids().map_err(|error| refusal(&error))?;
+        self.handler_search = Some(BackgroundJob::spawn(move || vdso::handler_returns(&pids)));
         self.phases.freeze = self.lap();
         Ok(())
     }
@@ -335,6 +343,15 @@ impl<'a> DumpRun<'a> {
             escaped::check(freezer)?;
         }
         chroot::ensure_proc_stub(*init).context(CREATE_STUB).map_err(|error| refusal(&error))
+    }
+
+    /// Must be called before CRIU runs its parasite, on another stack.
+    fn finish_handler_search(&mut self) -> HookResult {
+        if let Some(search) = self.handler_search.take() {
+            self.handler_returns =
+                search.join().context("search for signal handlers").map_err(|error| refusal(&error))?;
+        }
+        Ok(())
     }
 
     /// Starts recording the process state that the restored container will be compared with, once CRIU has
@@ -388,6 +405,7 @@ impl<'a> DumpRun<'a> {
         let FixupInputs { locks, cgroups } = fixups.unwrap_or_default();
         let mut manifest = DumpManifest::new(self.spec.stdio, self.spec.mounts.iter().cloned(), locks);
         manifest.cgroups = cgroups;
+        manifest.handler_returns = mem::take(&mut self.handler_returns);
         manifest.terminals =
             terminals::record(&self.spec.freezer, &self.spec.images).map_err(|error| refusal(&error))?;
         manifest.write(&self.spec.images).map_err(|error| refusal(&error))?;

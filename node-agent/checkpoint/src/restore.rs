@@ -212,18 +212,17 @@ impl PreparedRestore {
         mut self,
         hook: &mut dyn FnMut(CriuNotification) -> HookResult,
     ) -> Result<RestoredContainer, RestoreError> {
-        let manifest = DumpManifest::read(&self.spec.images)?;
+        let mut manifest = DumpManifest::read(&self.spec.images)?;
         manifest.check_mounts(self.spec.mounts.iter().map(|mount| mount.path.as_path()))?;
-        let mut locks = manifest.locks;
         if self.spec.shares_files {
-            locks.clear();
+            manifest.locks.clear();
             remove_shared_state(&self.spec)?;
         }
         deleted::hand_over(&self.spec, &self.memfds)?;
         checkpoint_criu::ghosts::merge_duplicates(&self.spec.images)?;
         checkpoint_criu::executables::separate_from_paths(&self.spec.images)?;
         let added_restrictions = match &self.spec.security_context {
-            Some(security) => validation::validate_images(&self.spec, security, &locks)?,
+            Some(security) => validation::validate_images(&self.spec, security, &manifest)?,
             None => BTreeSet::new(),
         };
         if !is_x86_feature_detected!("xsave") {
@@ -241,7 +240,7 @@ impl PreparedRestore {
         let request = request(&self.spec, inherited, images.as_raw_fd(), logs.as_raw_fd());
         let log = self.spec.logs.join(RESTORE_LOG_FILE);
         let checkpoint = RestoreInputs {
-            locks,
+            locks: manifest.locks,
             seals,
             terminals: manifest.terminals,
             zombies: checkpoint_criu::zombies::exit_statuses(&self.spec.images)?,

@@ -24,12 +24,12 @@ pub fn run(input: &[u8]) -> Result<()> {
         }
         let _ = has_link_remaps(&spec.images);
         remap_host_ids(&spec.images, FIRST_ID)?;
-        let locks = DumpManifest::read(&spec.images)?.locks;
-        validate_images(&spec, &security_context(), &locks)?;
+        let manifest = DumpManifest::read(&spec.images)?;
+        validate_images(&spec, &security_context(), &manifest)?;
         clear_parent_death_signals(&spec.images)?;
         // CRIU reads the images as they are now, so they must be valid without further changes.
         let added =
-            validate_images(&spec, &security_context(), &locks).expect("the patched images are valid");
+            validate_images(&spec, &security_context(), &manifest).expect("the patched images are valid");
         assert!(added.is_empty(), "the patched images still lack {added:?}");
         Ok(())
     })

@@ -9,7 +9,7 @@ pub mod sockets;
 mod syscall_entry;
 pub mod terminals;
 pub mod tracer;
-mod vdso;
+pub mod vdso;
 pub mod vfork;
 pub mod waits;
 pub mod watches;

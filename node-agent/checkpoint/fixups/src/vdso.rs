@@ -6,28 +6,40 @@
 //! interrupted with ptrace(2) until it stops outside. Single steps would be quicker, but their trap
 //! flag would kill the thread if the tracer died.
 //!
-//! A signal handler that has interrupted the vDSO will return there, so it counts as inside. If the
-//! time runs out, a target with another vDSO rejects a thread that is still running in the old one.
-//! It can't see a handler, so the source refuses that.
+//! A signal handler that has interrupted the vDSO will return there. The freeze waits for those that
+//! are quick to recognize, and the dump records all that may be running. A target with another vDSO
+//! rejects them, and threads that are still inside.
 
+mod frames;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
+use checkpoint_memory::dirty::process::container_pid;
 use checkpoint_process::kernel::KernelThread;
 use checkpoint_process::sys::ptrace::{self, ResumeMode, StopReason};
+use checkpoint_process::vmas;
+use procfs::process::Process;
 
 /// How long a thread runs between two interruptions.
 const RUN_DURATION: Duration = Duration::from_micros(20);
 
-/// How much of a stack is searched for a signal frame.
-const STACK_BYTES_MAX: usize = 1 << 20;
-/// How much is searched if the stack's start is unknown, as a coroutine's is. Most handlers fit into `SIGSTKSZ`.
-const UNKNOWN_STACK_BYTES: usize = 8 << 10;
-/// `__USER_CS`, the code segment of a 64-bit process.
-const CODE_SEGMENT: u64 = 0x33;
+/// How much of a stack is searched while the dump waits. Most handlers fit into `SIGSTKSZ`.
+const QUICK_SEARCH_BYTES: u64 = 8 << 10;
+/// How much is searched of a coroutine's stack, whose end may be anywhere in the heap.
+const UNKNOWN_STACK_BYTES_MAX: u64 = 1 << 20;
+/// How much is searched of any other stack: the default of `RLIMIT_STACK`.
+const STACK_BYTES_MAX: u64 = 8 << 20;
+/// How much is searched in all, which takes a few seconds. Threads can point to the same memory.
+const SEARCH_BYTES_MAX: u64 = 4 << 30;
+/// Signals that don't interrupt the vDSO of a working program.
+const FAULTS: [i32; 5] = [libc::SIGILL, libc::SIGABRT, libc::SIGBUS, libc::SIGFPE, libc::SIGSEGV];
+
+/// The addresses in the vDSO to which signal handlers may return, by PID in the container.
+pub type HandlerReturns = BTreeMap<u32, BTreeSet<u64>>;
 
 /// A thread that was frozen inside the vDSO.
 pub(crate) struct VdsoThread {
@@ -35,6 +47,96 @@ pub(crate) struct VdsoThread {
     /// Whether a signal has stopped the thread, so that it must not run.
     pub(crate) is_stopped: bool,
     vdso: Range<u64>,
+}
+
+/// Searches the stacks of frozen processes, whose registers CRIU hasn't changed yet.
+///
+/// # Errors
+/// Fails if a process that has memory can't be inspected.
+pub fn handler_returns(pids: &[i32]) -> io::Result<HandlerReturns> {
+    let mut all = HandlerReturns::new();
+    let mut budget_bytes = SEARCH_BYTES_MAX;
+    for &pid in pids {
+        let addresses = match handler_returns_of(pid, &mut budget_bytes) {
+            // The freezer doesn't stop a process that is exiting.
+            Err(_) if std::fs::read_link(format!("/proc/{pid}/exe")).is_err() => continue,
+            found => found?,
+        };
+        if !addresses.is_empty() {
+            all.extend(container_pid(pid)?.map(|process| (process, addresses)));
+        }
+    }
+
+    Ok(all)
+}
+
+fn handler_returns_of(pid: i32, budget_bytes: &mut u64) -> io::Result<BTreeSet<u64>> {
+    let leader = KernelThread::get(pid)?;
+    let mut handlers = leader.handler_flags()?;
+    handlers.retain(|signal, _| !FAULTS.contains(signal));
+    let all_use_signal_stack = handlers.values().all(|flags| flags & libc::SA_ONSTACK != 0);
+    let all_block_their_signal = handlers.values().all(|flags| flags & libc::SA_NODEFER == 0);
+
+    let vdso = leader.vdso()?;
+    let mappings = mappings(pid)?;
+    let memory = File::open(format!("/proc/{pid}/mem"))?;
+
+    let mut addresses = BTreeSet::new();
+    for thread in KernelThread::all_of(pid)? {
+        let pointer = thread.register("sp")?;
+        let blocked = thread.blocked_signals()?;
+        let signal_stack = thread.signal_stack()?;
+        let is_off_signal_stack = !signal_stack.is_empty() && !signal_stack.contains(&pointer);
+        if (all_use_signal_stack && is_off_signal_stack) || (all_block_their_signal && blocked == 0) {
+            continue;
+        }
+
+        let tops = thread.stack_tops()?;
+        let mut found = search_within(budget_bytes, &memory, used_stack(pointer, tops, &mappings))?;
+        if let Some(first) = found.iter().rfind(|frame| frame.switches_stack) {
+            let interrupted = used_stack(first.stack_pointer, tops, &mappings);
+            found.extend(search_within(budget_bytes, &memory, interrupted)?);
+        }
+
+        found.retain(|frame| !all_block_their_signal || frame.is_still_masked(blocked));
+        addresses.extend(
+            found.iter().map(|frame| frame.instruction_pointer).filter(|address| vdso.contains(address)),
+        );
+    }
+
+    Ok(addresses)
+}
+
+fn search_within(
+    budget_bytes: &mut u64,
+    memory: &File,
+    stack: Range<u64>,
+) -> io::Result<Vec<frames::SignalFrame>> {
+    let left = budget_bytes.checked_sub(stack.end - stack.start);
+    *budget_bytes = left.ok_or_else(|| io::Error::other("the threads' stacks are too large"))?;
+
+    frames::search(memory, stack)
+}
+
+fn mappings(pid: i32) -> io::Result<Vec<Range<u64>>> {
+    if let Ok(listed) = vmas::list(pid) {
+        return Ok(listed.iter().map(|mapping| mapping.start..mapping.end).collect());
+    }
+
+    let maps = Process::new(pid).and_then(|process| process.maps()).map_err(io::Error::other)?;
+    Ok(maps.iter().map(|mapping| mapping.address.0..mapping.address.1).collect())
+}
+
+/// Returns the memory from a stack pointer to the top of its stack.
+fn used_stack(pointer: u64, tops: [u64; 3], mappings: &[Range<u64>]) -> Range<u64> {
+    let Some(mapping) = mappings.iter().find(|mapping| mapping.contains(&pointer)) else {
+        return 0..0;
+    };
+
+    match tops.into_iter().filter(|top| (pointer..=mapping.end).contains(top)).min() {
+        Some(top) => pointer..top.min(pointer + STACK_BYTES_MAX),
+        None => pointer..mapping.end.min(pointer + UNKNOWN_STACK_BYTES_MAX),
+    }
 }
 
 /// Finds the threads of a frozen process that are inside the vDSO.
@@ -58,37 +160,22 @@ pub(crate) fn stop_outside(mut threads: Vec<VdsoThread>, deadline: Instant) {
 }
 
 fn is_inside(vdso: &Range<u64>, thread: KernelThread, memory: &File) -> io::Result<bool> {
-    Ok(vdso.contains(&thread.register("ip")?) || has_signal_frame(vdso, thread, memory).unwrap_or(false))
+    Ok(vdso.contains(&thread.register("ip")?) || is_surely_in_handler(vdso, thread, memory).unwrap_or(false))
 }
 
-/// Searches a thread's stack for a `struct sigcontext` that returns into the vDSO. A handler blocks
-/// its signal, which tells its frame from the remains of earlier ones.
-fn has_signal_frame(vdso: &Range<u64>, thread: KernelThread, memory: &File) -> io::Result<bool> {
+fn is_surely_in_handler(vdso: &Range<u64>, thread: KernelThread, memory: &File) -> io::Result<bool> {
     let blocked = thread.blocked_signals()?;
     if blocked == 0 {
         return Ok(false);
     }
 
-    let bottom = thread.register("sp")? & !7;
-    let sizes = thread.stack_tops()?.map(|top| usize::try_from(top.checked_sub(bottom)?).ok());
-    let size = sizes.into_iter().flatten().min().filter(|size| *size <= STACK_BYTES_MAX);
+    let pointer = thread.register("sp")?;
+    let frames = frames::search(memory, pointer..pointer.saturating_add(QUICK_SEARCH_BYTES))?;
 
-    let mut stack = vec![[0; 8]; size.unwrap_or(UNKNOWN_STACK_BYTES) / 8];
-    let _may_end_early = memory.read_at(stack.as_flattened_mut(), bottom)?;
-    let words: Vec<u64> = stack.into_iter().map(u64::from_ne_bytes).collect();
-
-    Ok(words.array_windows().any(|[rip, _flags, segments, _error, _trap, old_mask]| {
-        segments & 0xffff == CODE_SEGMENT && vdso.contains(rip) && blocked & !old_mask != 0
-    }))
+    Ok(frames.iter().any(|frame| vdso.contains(&frame.instruction_pointer) && frame.is_still_masked(blocked)))
 }
 
 impl VdsoThread {
-    /// Whether the frozen thread may be running a signal handler, and not the vDSO itself.
-    pub(crate) fn is_in_handler(&self) -> bool {
-        let position = KernelThread::get(self.tid).and_then(|thread| thread.register("ip"));
-        !position.is_ok_and(|position| self.vdso.contains(&position))
-    }
-
     fn is_inside(&self) -> io::Result<bool> {
         let memory = File::open(format!("/proc/{}/mem", self.tid))?;
         is_inside(&self.vdso, KernelThread::get(self.tid)?, &memory)
@@ -120,7 +207,6 @@ mod tests {
 
     use nix::sys::signal::{Signal, kill};
     use nix::unistd::Pid;
-    use procfs::process::Process;
 
     use super::*;
 

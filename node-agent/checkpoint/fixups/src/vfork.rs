@@ -37,32 +37,24 @@ pub fn freeze(freezer: &Freezer) -> Result<(), HookRefusal> {
         return Ok(());
     }
 
-    let mut unsettled = freeze_and_inspect(freezer).map_err(failed)?;
-    if unsettled.needs_thaw() {
+    if freeze_and_inspect(freezer).map_err(failed)?.needs_thaw() {
         // The kernel detaches from the threads when the tracer thread exits, even if this process is
         // killed.
         let passed = thread::scope(|scope| scope.spawn(|| settle(freezer)).join());
-        unsettled = passed.unwrap_or_else(|panic| resume_unwind(panic)).map_err(failed)?;
+        passed.unwrap_or_else(|panic| resume_unwind(panic)).map_err(failed)?;
         wait_untraced(freezer, FREEZE_TIMEOUT).map_err(|error| refusal(&error))?;
     }
 
-    if unsettled.in_vdso.iter().any(VdsoThread::is_in_handler) {
-        freezer.thaw().map_err(failed)?;
-        return Err(HookRefusal::because(
-            "a signal handler has interrupted the vDSO, and would crash on another kernel: try again once it has returned",
-        ));
-    }
     Ok(())
 }
 
-/// Returns the threads that haven't settled in time.
-fn settle(freezer: &Freezer) -> Result<UnsettledThreads, FreezerError> {
+fn settle(freezer: &Freezer) -> Result<(), FreezerError> {
     let started = Instant::now();
     loop {
         let unsettled = freeze_and_inspect(freezer)?;
         let timeout = if unsettled.in_vdso.is_empty() { EXEC_TIMEOUT } else { VDSO_TIMEOUT };
         if !unsettled.needs_thaw() || started.elapsed() > timeout {
-            return Ok(unsettled);
+            return Ok(());
         }
 
         let UnsettledThreads { in_vfork, mut in_vdso } = unsettled;

@@ -10,6 +10,7 @@ use thiserror::Error;
 use checkpoint_fixups::cgroups::CgroupTree;
 use checkpoint_fixups::locks::HeldLock;
 use checkpoint_fixups::terminals::Terminal;
+use checkpoint_fixups::vdso::HandlerReturns;
 use dray_linux::error::{OsContext, OsError};
 
 /// Name of the file with Dray's content checksums (`verify: contents`) in the CRIU image directory. CRIU
@@ -50,6 +51,8 @@ pub struct DumpManifest {
     pub terminals: Vec<Terminal>,
     #[serde(default)]
     pub cgroups: CgroupTree,
+    #[serde(default)]
+    pub handler_returns: HandlerReturns,
 }
 
 /// An error writing, reading or applying a dump manifest, Dray's metadata file among CRIU's images.
@@ -77,6 +80,7 @@ impl DumpManifest {
             locks,
             terminals: Vec::new(),
             cgroups: CgroupTree::default(),
+            handler_returns: HandlerReturns::new(),
         }
     }
 

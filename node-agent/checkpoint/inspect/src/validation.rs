@@ -34,6 +34,7 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
+use crate::manifest::DumpManifest;
 use crate::spec::RestoreSpec;
 use checkpoint_fixups::locks::HeldLock;
 use images::ImageDir;
@@ -85,7 +86,7 @@ use require;
 pub fn validate_images(
     spec: &RestoreSpec,
     security: &RestoreSecurityContext,
-    locks: &[HeldLock],
+    manifest: &DumpManifest,
 ) -> Result<BTreeSet<AddedRestriction>, ImageValidationError> {
     let mut images = ImageDir::open(&spec.images)?;
     let processes = processes::validate(&mut images, security)?;
@@ -94,10 +95,10 @@ pub fn validate_images(
     processes
         .iter()
         .filter(|process| !process.threads.is_empty())
-        .try_for_each(|process| vdso::check(&images, process))?;
+        .try_for_each(|process| vdso::check(&images, process, &manifest.handler_returns))?;
     let tree = mounts::validate(&mut images, spec, security, mount_namespace)?;
     files::check(&images, security, &tree)?;
-    locks.iter().try_for_each(check_lock)?;
+    manifest.locks.iter().try_for_each(check_lock)?;
     images.check_fields()?;
     images.finish()
 }

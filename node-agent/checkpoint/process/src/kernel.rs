@@ -8,6 +8,7 @@ mod files;
 mod memory;
 mod semaphores;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 
@@ -109,10 +110,36 @@ impl KernelThread {
     pub fn stack_tops(self) -> io::Result<[u64; 3]> {
         let main = self.task.follow("task_struct", "mm")?.member("mm_struct", "start_stack")?.read_u64()?;
         let own = self.task.member("task_struct", "thread")?.member("thread_struct", "fsbase")?.read_u64()?;
-        let signals = self.task.member("task_struct", "sas_ss_sp")?.read_u64()?;
-        let signals_size = self.task.member("task_struct", "sas_ss_size")?.read_u64()?;
 
-        Ok([main, signals.saturating_add(signals_size), own])
+        Ok([main, self.signal_stack()?.end, own])
+    }
+
+    /// Returns the stack of sigaltstack(2), which is empty if the thread has none.
+    pub fn signal_stack(self) -> io::Result<Range<u64>> {
+        let start = self.task.member("task_struct", "sas_ss_sp")?.read_u64()?;
+        let size = self.task.member("task_struct", "sas_ss_size")?.read_u64()?;
+
+        Ok(start..start.saturating_add(size))
+    }
+
+    /// Returns the flags of each signal for which the process has set a handler with sigaction(2).
+    pub fn handler_flags(self) -> io::Result<BTreeMap<i32, i32>> {
+        const SIGNAL_MAX: u8 = 64;
+        /// A `struct sigaction` is four words, of which the second has the flags.
+        const ACTION_BYTES: u64 = 32;
+        /// No handler runs without this flag, and it stays when a running one is reset.
+        const SA_RESTORER: i32 = 0x0400_0000;
+
+        let actions = self.task.follow("task_struct", "sighand")?.member("sighand_struct", "action")?;
+        let mut all = BTreeMap::new();
+        for signal in 1..=SIGNAL_MAX {
+            let flags = actions.plus(u64::from(signal - 1) * ACTION_BYTES + 8).read_u32()?.cast_signed();
+            if flags & SA_RESTORER != 0 {
+                all.insert(signal.into(), flags);
+            }
+        }
+
+        Ok(all)
     }
 
     /// Returns the addresses of the process's vDSO, at less cost than `/proc/PID/maps`.

@@ -14,6 +14,7 @@ use super::images::ImageDir;
 use super::processes::DumpedProcess;
 use super::{ImageValidationError, require};
 use checkpoint_criu::wire::MalformedMessage;
+use checkpoint_fixups::vdso::HandlerReturns;
 use checkpoint_process::ranges::PAGE_BYTES;
 
 // Field numbers and flags from CRIU's `mm.proto`, `vma.proto` and `pagemap.proto`.
@@ -32,10 +33,15 @@ const IS_PRESENT: u32 = 4;
 const VDSO_BYTES_MAX: u64 = 64 << 10;
 const JUMP_BYTES: usize = 16;
 
-pub(super) fn check(images: &ImageDir<'_>, process: &DumpedProcess) -> Result<(), ImageValidationError> {
+pub(super) fn check(
+    images: &ImageDir<'_>,
+    process: &DumpedProcess,
+    handlers: &HandlerReturns,
+) -> Result<(), ImageValidationError> {
     let pid = process.pid;
     let mut stranded: BTreeSet<u64> =
         process.threads.iter().map(|thread| thread.instruction_pointer).collect();
+    stranded.extend(handlers.get(&pid).into_iter().flatten());
 
     for mapping in images.read(&format!("mm-{pid}"))?.first()?.messages(MAPPINGS) {
         let mapping = mapping?;
@@ -58,6 +64,11 @@ pub(super) fn check(images: &ImageDir<'_>, process: &DumpedProcess) -> Result<()
     }
 
     // A thread outside of all mappings is in the vDSO of an earlier restore, which CRIU omits.
+    require!(
+        handlers.get(&pid).is_none_or(|returns| returns.is_disjoint(&stranded)),
+        "a signal handler of process {pid} may return into a vDSO that this kernel lacks: try again later, or on a \
+         node with the same kernel"
+    );
     require!(
         stranded.is_empty(),
         "process {pid} was frozen inside a vDSO that this kernel lacks: try again, after SIGCONT if it is stopped"

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 /// The kernel's structs and functions that Dray's BPF programs refer to. Only these are kept in memory, because
 /// the whole BTF data takes several megabytes.
-const STRUCTS: [&str; 30] = [
+const STRUCTS: [&str; 31] = [
     "bpf_array",
     "bpf_iter_seq_task_common",
     "fdtable",
@@ -25,6 +25,7 @@ const STRUCTS: [&str; 30] = [
     "restart_block",
     "sem_undo",
     "sem_undo_list",
+    "sighand_struct",
     "signal_struct",
     "sigpending",
     "sk_buff",

@@ -10,6 +10,26 @@ def spin_on_clock():
         time.monotonic()
 
 
+def spin_in_coroutine():
+    """The handler of SIGUSR1 blocks no signal, and uses much stack. SIGALRM's has another stack."""
+    callback = ctypes.CFUNCTYPE(None)
+
+    def descend(depth):
+        callback(lambda: descend(depth - 1))() if depth else libc.pause()
+
+    handler, main = callback(lambda: descend(100)), callback(spin_on_clock)
+    stack, signal_stack, context = (ctypes.create_string_buffer(size) for size in (1 << 20, 1 << 16, 4096))
+    libc.sysv_signal(signal.SIGUSR1, handler)
+    libc.sigaltstack(struct.pack("3Q", ctypes.addressof(signal_stack), 0, len(signal_stack)), None)
+    on_stack = struct.pack("Q128xQ8x", ctypes.cast(libc.pause, ctypes.c_void_p).value, 0x8000000)
+    libc.sigaction(signal.SIGALRM, on_stack, None)
+
+    libc.getcontext(context)
+    struct.pack_into("3Q", context, 16, ctypes.addressof(stack), 0, len(stack))
+    libc.makecontext(context, main, 0)
+    libc.setcontext(context)
+
+
 def stop_inside_vdso(pid):
     while True:
         time.sleep(0.01)
@@ -36,7 +56,22 @@ os.waitpid(children[0], os.WUNTRACED)
 pause("stopped in handler")
 
 os.kill(children[0], signal.SIGCONT)
-os.kill(children[0], signal.SIGUSR2)
+# A signal can arrive just before pause(2) is restarted.
+while "SigBlk:\t0000000000000000" not in open(f"/proc/{children[0]}/status").read():
+    os.kill(children[0], signal.SIGUSR2)
+    time.sleep(0.05)
+
+coroutine = os.fork() or spin_in_coroutine()
+stop_inside_vdso(coroutine)
+os.kill(coroutine, signal.SIGUSR1)
+os.kill(coroutine, signal.SIGCONT)
+pause("deep in a coroutine")
+
+os.kill(coroutine, signal.SIGALRM)
+pause("nested")
+
+os.kill(coroutine, signal.SIGKILL)
+os.waitpid(coroutine, 0)
 pause("migratable")
 
 assert os.waitpid(-1, os.WNOHANG) == (0, 0)
