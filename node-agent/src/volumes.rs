@@ -7,6 +7,7 @@
 
 mod discard;
 mod export;
+mod missing;
 mod receive;
 mod send;
 mod snapshot;
@@ -47,7 +48,7 @@ impl VolumeService {
         if let Err(error) = self.machine.blocking(sweep_imports).await {
             tracing::warn!("failed to remove interrupted imports: {error:#}");
         }
-        tokio::join!(discard::run(self), send::run(self), usage::watch_pressure(self));
+        tokio::join!(discard::run(self), send::run(self), missing::run(self), usage::watch_pressure(self));
     }
 }
 

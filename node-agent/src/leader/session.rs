@@ -368,7 +368,9 @@ impl Session {
     }
 
     async fn report_replicas(&mut self, now: BTreeMap<VolumeDir, ReplicationOutcome>) -> Result<()> {
-        let new = now.iter().filter(|(dir, outcome)| self.sent.replicas.get(*dir) != Some(outcome));
+        let new = now.iter().filter(|(dir, outcome)| {
+            **outcome == ReplicationOutcome::Missing || self.sent.replicas.get(*dir) != Some(outcome)
+        });
         let new = new.map(|(dir, outcome)| ReplicaReport { dir: dir.clone(), outcome: outcome.clone() });
         let replicas = new.map(Into::into).collect();
         self.sent.replicas = now;

@@ -180,6 +180,10 @@ impl LocalReplica {
         let incomplete = || ApplyError::Incomplete { image: self.files.image.clone() };
         let mut arriving = self.arriving.take().ok_or_else(incomplete)?;
         arriving.finish()?;
+        if self.has_snapshot {
+            // If somebody has deleted the image, the changed blocks alone must not take its place.
+            open(&self.files.image)?;
+        }
         Ok(self.files.prepare(arriving.received(), record)?)
     }
 

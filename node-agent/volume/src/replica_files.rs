@@ -82,7 +82,9 @@ impl ReplicaFiles {
             remove(&self.decision)?;
             sync_parent(&self.decision)?;
         }
-        if exists(&self.arrived)? {
+        if !exists(&self.image)? {
+            remove(&self.arrived)?;
+        } else if exists(&self.arrived)? {
             self.replay_committed()?;
         }
         remove(&self.arriving)?;

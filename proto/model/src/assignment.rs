@@ -170,6 +170,8 @@ pub enum ReplicationOutcome {
     },
     /// The volume's node failed to send a snapshot to the volume's replica.
     Failed { reason: String },
+    /// The node that should store the volume replica has none on its disk.
+    Missing,
 }
 
 /// What a node must do in a migration, as its source or its target.

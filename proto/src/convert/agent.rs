@@ -471,6 +471,7 @@ impl From<ReplicaReport> for internal::ReplicaReport {
         let (outcome, idle_generation) = match r.outcome {
             ReplicationOutcome::Stored { at_ms, idle_generation } => (Outcome::AtMs(at_ms), idle_generation),
             ReplicationOutcome::Failed { reason } => (Outcome::Failure(reason), None),
+            ReplicationOutcome::Missing => (Outcome::Missing(true), None),
         };
         internal::ReplicaReport { dir: r.dir.into(), outcome: Some(outcome), idle_generation }
     }
@@ -483,6 +484,7 @@ impl TryFrom<internal::ReplicaReport> for ReplicaReport {
         let outcome = match required(r.outcome, "replicas.outcome")? {
             Outcome::AtMs(at_ms) => ReplicationOutcome::Stored { at_ms, idle_generation: r.idle_generation },
             Outcome::Failure(reason) => ReplicationOutcome::Failed { reason },
+            Outcome::Missing(_) => ReplicationOutcome::Missing,
         };
         Ok(ReplicaReport { dir: parsed(&r.dir, "replicas.dir")?, outcome })
     }

@@ -73,7 +73,7 @@ pub fn is_redundant(state: &State, op: &Op) -> bool {
     let NodeReport { node, tasks, images, checkpoints, disk_pressure, .. } = report;
     report.migrations.is_empty()
         && report.discarded_volumes.is_empty()
-        && report.replicas.is_empty()
+        && report.replicas.iter().all(|report| volume_replicas::is_redundant(state, node, report))
         && report.failures.as_ref().is_none_or(|now| {
             now.is_empty() && state.node(node).is_some_and(|node| node.faults.is_empty() && !node.unprobed)
         })

@@ -277,3 +277,18 @@ fn group_commit_is_atomic() {
     LocalReplica::commit(&mut group).unwrap();
     assert!(contents(&group) == [second.clone(), second]);
 }
+
+#[test]
+fn changed_blocks_do_not_replace_a_deleted_image() {
+    let mut volume = BusyVolume::start();
+    let mut copy = volume.open_replica();
+    copy.start_resync().unwrap();
+    receive_all(&mut copy, &volume.snapshot());
+
+    let [first, last] = volume.snapshot();
+    copy.receive(&first[..]).unwrap();
+    fs::remove_file(copy.image().unwrap()).unwrap();
+
+    receive_and_commit(&mut copy, &last[..]).unwrap_err();
+    assert_eq!(copy.image(), None);
+}

@@ -11,7 +11,7 @@ use crate::replication::VolumeGroup;
 use crate::state::State;
 use dray_model::assignment::{ReplicaReport, ReplicationOutcome};
 use dray_model::ids::NodeName;
-use dray_model::{Volume, VolumeId, VolumeReplica};
+use dray_model::{Node, Volume, VolumeDir, VolumeId, VolumeReplica};
 
 /// Starts replicating the volume `id` and the other volumes of its task to `node`.
 pub(super) fn start(state: &mut State, id: &VolumeId, node: &NodeName) -> OpResult {
@@ -117,9 +117,35 @@ pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[Repli
                 let volume = volume.clone();
                 set_error(state, volume, reason);
             }
-            ReplicationOutcome::Stored { .. } | ReplicationOutcome::Failed { .. } => {}
+            ReplicationOutcome::Missing if must_be_replaced(state, node, dir) => {
+                let replica = Some(VolumeReplica { at_ms: None, in_sync: false, ..copy.clone() });
+                let volume = require_fresh_snapshot(state, Volume { replica, ..volume.clone() });
+                state.warn(
+                    &volume.id,
+                    "ReplicaMissing",
+                    format!("the replica is no longer on the disk of {node}"),
+                );
+                state.put_volume(volume);
+            }
+            ReplicationOutcome::Stored { .. }
+            | ReplicationOutcome::Failed { .. }
+            | ReplicationOutcome::Missing => {}
         }
     }
+}
+
+/// Whether to give up a replica that its node can't find. While the volume's own node is away, the
+/// replica may be the only copy, on a disk that has yet to be mounted.
+fn must_be_replaced(state: &State, node: &NodeName, dir: &VolumeDir) -> bool {
+    let is_it = |copy: &VolumeReplica| copy.dir == *dir && copy.node == *node && copy.at_ms.is_some();
+    let volume = state.volumes().records().values().find(|volume| volume.replica.as_ref().is_some_and(is_it));
+
+    volume.and_then(|volume| state.node(&volume.node)).is_some_and(Node::is_responsive)
+}
+
+/// Agents keep repeating that a replica is missing.
+pub(super) fn is_redundant(state: &State, node: &NodeName, report: &ReplicaReport) -> bool {
+    report.outcome == ReplicationOutcome::Missing && !must_be_replaced(state, node, &report.dir)
 }
 
 /// Records that a volume replica has received a newer snapshot, and discards the older (retired) replica that

@@ -1,0 +1,39 @@
+//! Reports the replicas that aren't on this node's disk, so that no failover relies on them.
+
+use std::time::Duration;
+
+use dray_model::VolumeDir;
+use dray_model::assignment::{ReplicationOutcome, VolumeAction};
+
+use super::VolumeService;
+use crate::instance::local_volume;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Runs until the agent exits.
+pub(super) async fn run(volumes: &VolumeService) {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+
+        for (dir, action) in &volumes.node.assignment().volumes {
+            if matches!(action, VolumeAction::Keep { .. }) {
+                check(volumes, dir).await;
+            }
+        }
+    }
+}
+
+async fn check(volumes: &VolumeService, dir: &VolumeDir) {
+    let before = volumes.replicated.borrow().get(dir).cloned();
+    let image = local_volume(&volumes.machine, dir).image();
+    if !matches!(tokio::fs::try_exists(image).await, Ok(false)) {
+        return;
+    }
+
+    volumes.replicated.send_modify(|outcomes| {
+        // Otherwise, a snapshot has just been stored.
+        if outcomes.get(dir) == before.as_ref() {
+            outcomes.insert(dir.clone(), ReplicationOutcome::Missing);
+        }
+    });
+}
