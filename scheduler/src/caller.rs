@@ -177,7 +177,7 @@ impl Caller {
     }
 
     fn needs_audit(&self) -> bool {
-        self.claim.right.role() >= Some(Role::Operator)
+        self.claim.right.role() >= Some(Role::Operator) || self.claim.call == "RenewToken"
     }
 
     async fn append(&self, mut entry: Entry) -> Result<(), Status> {

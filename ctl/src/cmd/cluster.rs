@@ -184,7 +184,7 @@ async fn show(format: Format, client: &Client, out: &mut Printer) -> anyhow::Res
     key::check_copy(&cluster, out);
     if let Some(at) = cluster.token_expires_at {
         out.warning(format_args!(
-            "your token expires at {at}; an admin replaces it with `clusterctl token create`"
+            "your token expires at {at}; run `clusterctl token renew`, or have an admin replace it"
         ));
     }
     Ok(if render::status::is_healthy(&cluster, &nodes) { ExitCode::SUCCESS } else { ExitCode::FAILURE })

@@ -1,4 +1,4 @@
-//! `token`: creates, lists and revokes users' bearer tokens.
+//! `token`: creates, renews, lists and revokes users' bearer tokens.
 
 use super::cluster;
 use crate::connection::{Connection, Token};
@@ -11,7 +11,7 @@ use dray_linux::clock::unix_ms;
 use dray_model::object::user::{RoleBinding, TOKEN_LIFETIME_MAX};
 use dray_proto::time;
 use dray_proto::v1::user_service_client::UserServiceClient;
-use dray_proto::v1::{CreateTokenRequest, CreateTokenResponse, DeleteTokenRequest, User};
+use dray_proto::v1::{CreateTokenRequest, CreateTokenResponse, DeleteTokenRequest, RenewTokenRequest, User};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -22,6 +22,9 @@ Examples:
 
   # Print a new context for a user whose token is about to expire
   clusterctl token create alice -o context > alice.yaml
+
+  # Extend your own token, if it was created with --renewable
+  clusterctl token renew
 
   # Revoke a token, which also ends the calls that use it
   clusterctl token list ci
@@ -49,6 +52,9 @@ enum Command {
         #[arg(short, long, default_value = "token")]
         output: Output,
     },
+    /// Restart the lifetime of your own token
+    #[command(after_help = EXAMPLES)]
+    Renew,
     /// List a user's tokens
     #[command(visible_alias = "ls", after_help = EXAMPLES)]
     List {
@@ -86,6 +92,9 @@ pub(super) struct TokenFlags {
     /// What the token is for
     #[arg(long, value_name = "TEXT")]
     description: Option<String>,
+    /// Let the token's holder extend it with `clusterctl token renew`
+    #[arg(long)]
+    renewable: bool,
 }
 
 /// Runs a `clusterctl token` subcommand.
@@ -99,6 +108,13 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
                 Output::Context => out.yaml(&context_of(user, created, client, &connection.server).await?)?,
                 Output::Json => out.json(&Json::of(&created))?,
             }
+        }
+        Command::Renew => {
+            let request = RenewTokenRequest::default();
+            let token = client
+                .call(async |channel| UserServiceClient::new(channel).renew_token(request).await)
+                .await?;
+            out.line(format_args!("token {} expires on {}", token.id, token_expiry(&token, unix_ms())))?;
         }
         Command::List { user, output } => list(&client.get(user).await?, *output, out)?,
         Command::Delete { user, id } => {
@@ -128,6 +144,7 @@ impl TokenFlags {
             name: user.into(),
             lifetime: self.ttl.and_then(time::duration),
             description: self.description.clone().unwrap_or_default(),
+            renewable: self.renewable,
             validate_only: false,
         };
         let created = client

@@ -24,7 +24,7 @@ pub const METRICS: Right = Right::Cluster(Metrics);
 
 /// Each right, and the calls that require it.
 const TABLE: &[(Right, &str)] = &[
-    (Right::User, "GetIdentity"),
+    (Right::User, "GetIdentity RenewToken"),
     (Right::Shared(Metrics), "GetCluster GetBalancer GetNode ListNodes WatchNodes WaitNode ListNodeUsage"),
     (Right::Namespace(Metrics), "Stats ListTaskUsage GetUsageHistory"),
     (Right::Shared(Viewer), "GetImage ListImages WatchImages InspectImage"),

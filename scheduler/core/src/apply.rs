@@ -194,6 +194,7 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::RecordStatus(update) => objects::record_status(state, update),
         Op::DeleteObject { key } => objects::delete(state, key),
         Op::CreateToken(token) => users::create_token(state, token),
+        Op::RenewToken { user, id } => users::renew_token(state, user, id),
         Op::DeleteToken { user, id } => users::delete_token(state, user, id),
         Op::CreateMigration { tasks, target, overrides, reason, chosen } => {
             let selection = match (target, chosen) {

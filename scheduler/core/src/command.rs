@@ -263,6 +263,8 @@ pub enum Op {
     },
     /// Gives a user a bearer token, and forgets the user's expired ones.
     CreateToken(NewToken),
+    /// Restarts the lifetime of a renewable token.
+    RenewToken { user: String, id: String },
     /// Revokes a user's token.
     DeleteToken { user: String, id: String },
     /// Requests a checkpoint of a task from its node.
@@ -569,6 +571,7 @@ pub struct NewToken {
     pub hash: String,
     pub description: String,
     pub lifetime_ms: u64,
+    pub renewable: bool,
 }
 
 /// A request to take a checkpoint of a task.

@@ -150,7 +150,9 @@ pub(super) fn objects_of(op: &Op) -> Vec<String> {
         Op::DeleteSecret { id } => vec![id.to_string()],
         Op::DeleteObject { key } => vec![key.clone()],
         Op::CreateToken(token) => vec![format!("user/{}", token.user), format!("token/{}", token.id)],
-        Op::DeleteToken { user, id } => vec![format!("user/{user}"), format!("token/{id}")],
+        Op::RenewToken { user, id } | Op::DeleteToken { user, id } => {
+            vec![format!("user/{user}"), format!("token/{id}")]
+        }
         Op::LabelNode { node, .. }
         | Op::TaintNode { node, .. }
         | Op::Cordon { node }

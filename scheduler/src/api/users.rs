@@ -55,7 +55,8 @@ impl UserService for Api {
         &self,
         request: Request<wire::CreateTokenRequest>,
     ) -> RpcResult<wire::CreateTokenResponse> {
-        let wire::CreateTokenRequest { name, lifetime, description, validate_only } = request.into_inner();
+        let wire::CreateTokenRequest { name, lifetime, description, renewable, validate_only } =
+            request.into_inner();
         let lifetime_ms = lifetime.map_or(LIFETIME_DEFAULT_MS, |_| lifetime.ms());
         if !(Duration::from_secs(1)..=TOKEN_LIFETIME_MAX).contains(&Duration::from_millis(lifetime_ms)) {
             return Err(invalid("lifetime", "must be between 1 second and 10 years"));
@@ -66,8 +67,14 @@ impl UserService for Api {
         let random =
             generate(&SystemRandom::new()).map_err(|_| Status::internal("failed to generate a token"))?;
         let (id, text) = new_token(&name, random.expose());
-        let token =
-            NewToken { user: name.clone(), id: id.clone(), hash: hash(&text), description, lifetime_ms };
+        let token = NewToken {
+            user: name.clone(),
+            id: id.clone(),
+            hash: hash(&text),
+            description,
+            lifetime_ms,
+            renewable,
+        };
         let (state, _) = self.write(Op::CreateToken(token), WriteOptions::idempotent(validate_only)).await?;
         let token = state.user_named(&name).and_then(|user| user.status.get(&id)?.as_token());
         Ok(Response::new(wire::CreateTokenResponse {
@@ -75,6 +82,24 @@ impl UserService for Api {
             text: if validate_only { String::new() } else { text },
             ca_certificate: self.cluster.vault().key().root().into(),
         }))
+    }
+
+    async fn renew_token(&self, request: Request<wire::RenewTokenRequest>) -> RpcResult<wire::Token> {
+        let Some(Credential::Token { user, id, .. }) = self.caller.as_deref().map(Caller::credential) else {
+            return Err(invalid(
+                "token",
+                "is missing: the call is authenticated by a certificate or a socket",
+            ));
+        };
+
+        let op = Op::RenewToken { user: user.clone(), id: id.clone() };
+        // A refusal must not reach the log, because every user may call this.
+        super::dry_run(self.stale_snapshot(), op.clone())?;
+        let (state, _) = self.write(op, WriteOptions::idempotent(request.get_ref().validate_only)).await?;
+
+        let token = state.user_named(user).and_then(|user| user.status.get(id)?.as_token());
+        let token = token.ok_or_else(|| Reason::Unauthenticated.status("the token has been revoked"))?;
+        Ok(Response::new(render_token(id, token)))
     }
 
     async fn delete_token(&self, request: Request<wire::DeleteTokenRequest>) -> RpcResult<wire::User> {
@@ -147,5 +172,6 @@ fn render_token(id: &str, token: &Token) -> wire::Token {
         description: token.description.clone(),
         created_at: from_ms(token.created_ms),
         expires_at: from_ms(token.expires_ms),
+        renewable: token.renewal_ms.is_some(),
     }
 }

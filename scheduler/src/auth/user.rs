@@ -123,7 +123,14 @@ mod tests {
         let mut state = State::new("10.88.0.0/16".parse().unwrap());
         let (id, text) = new_token("admin", [7; 32]);
         let (user, description) = ("admin".into(), String::new());
-        let token = NewToken { user, id: id.clone(), hash: hash(&text), description, lifetime_ms: 10 };
+        let token = NewToken {
+            user,
+            id: id.clone(),
+            hash: hash(&text),
+            description,
+            lifetime_ms: 10,
+            renewable: false,
+        };
         apply(&mut state, 1, &Command::new(100, Op::CreateToken(token))).result.unwrap();
         for (header, now_ms, expected) in [
             (format!("Bearer {text}"), 109, Ok("admin".to_owned())),

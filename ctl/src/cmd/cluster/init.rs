@@ -152,6 +152,7 @@ async fn bootstrap(machine: &Machine, client: &Client) -> Result<String> {
 
 async fn admin_context(client: &Client) -> Result<ClientConfig> {
     let request = CreateTokenRequest {
+        renewable: false,
         name: FIRST_ADMIN.into(),
         lifetime: time::duration(ADMIN_TOKEN_LIFETIME),
         description: "cluster init".into(),

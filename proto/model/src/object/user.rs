@@ -47,6 +47,8 @@ pub struct Token {
     pub description: String,
     pub created_ms: u64,
     pub expires_ms: u64,
+    /// The lifetime from each renewal on, if the holder may renew the token.
+    pub renewal_ms: Option<u64>,
 }
 
 impl Role {

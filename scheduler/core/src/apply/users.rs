@@ -9,15 +9,36 @@ use dray_model::object::{ObjectDefinition, ObjectSpec, StatusEntry, StoredObject
 
 pub(super) fn create_token(state: &mut State, new: &NewToken) -> OpResult {
     let (mut user, now_ms) = (require(state, &new.user)?, state.clock_ms());
-    user.status.retain(|_, entry| entry.as_token().is_some_and(|token| token.expires_ms > now_ms));
+    forget_expired(&mut user, now_ms);
     if user.status.len() >= TOKENS_MAX {
         return Err(Refusal::invalid("name", format!("the user has {TOKENS_MAX} tokens; delete one first")));
     }
     let (hash, description) = (new.hash.clone(), new.description.clone());
-    let token =
-        Token { hash, description, created_ms: now_ms, expires_ms: now_ms.saturating_add(new.lifetime_ms) };
+    let token = Token {
+        hash,
+        description,
+        created_ms: now_ms,
+        expires_ms: now_ms.saturating_add(new.lifetime_ms),
+        renewal_ms: new.renewable.then_some(new.lifetime_ms),
+    };
     user.status.insert(new.id.clone(), StatusEntry::Token(token));
     state.info(&user.definition.key(), "TokenCreated", format!("token {} was created", new.id));
+    state.put_object(user);
+    Ok(Reply::Done)
+}
+
+pub(super) fn renew_token(state: &mut State, name: &str, id: &str) -> OpResult {
+    let mut user = require(state, name)?;
+    forget_expired(&mut user, state.clock_ms());
+    let Some(StatusEntry::Token(Token { expires_ms, renewal_ms: Some(renewal_ms), .. })) =
+        user.status.get_mut(id)
+    else {
+        let remedy = format!("an admin can run `clusterctl token create {name} --renewable`");
+        return Err(Refusal::invalid("token", format!("isn't renewable; {remedy}")));
+    };
+
+    *expires_ms = state.clock_ms().saturating_add(*renewal_ms);
+    state.info(&user.definition.key(), "TokenRenewed", format!("token {id} was renewed"));
     state.put_object(user);
     Ok(Reply::Done)
 }
@@ -41,6 +62,10 @@ pub(super) fn delete_token(state: &mut State, name: &str, id: &str) -> OpResult 
     state.info(&user.definition.key(), "TokenDeleted", format!("token {id} was revoked"));
     state.put_object(user);
     Ok(Reply::Done)
+}
+
+fn forget_expired(user: &mut StoredObject, now_ms: u64) {
+    user.status.retain(|_, entry| entry.as_token().is_some_and(|token| token.expires_ms > now_ms));
 }
 
 fn is_usable_admin(object: &StoredObject, now_ms: u64) -> bool {
@@ -84,7 +109,7 @@ pub(super) fn unbind(state: &mut State, namespace: &str) {
 
 /// Whether an operation changes nothing but a user.
 pub(super) fn is_about_user(op: &Op) -> bool {
-    matches!(op, Op::CreateToken(_) | Op::DeleteToken { .. })
+    matches!(op, Op::CreateToken(_) | Op::RenewToken { .. } | Op::DeleteToken { .. })
         || matches!(op, Op::PutObject(object) if object.spec.as_user().is_some())
         || matches!(op, Op::DeleteObject { key } if key.split('/').next() == Some(ObjectSpec::USER))
 }
@@ -136,7 +161,14 @@ mod tests {
             let (user, hash, description) = ("admin".into(), String::new(), String::new());
             run(
                 &mut state,
-                Op::CreateToken(NewToken { user, id: id.to_string(), hash, description, lifetime_ms }),
+                Op::CreateToken(NewToken {
+                    user,
+                    id: id.to_string(),
+                    hash,
+                    description,
+                    lifetime_ms,
+                    renewable: false,
+                }),
             )
         };
         (0..2 * TOKENS_MAX).for_each(|id| drop(create(id, 0).unwrap()));
