@@ -30,7 +30,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 use tonic::{Code, Status};
 
 /// How long a request that is about to be refused waits for this scheduler to catch up with the leader.
@@ -181,18 +181,19 @@ fn credential(headers: &HeaderMap, origin: &Origin) -> Result<Credential, Status
     }
 }
 
-/// Runs a user's gRPC call until it ends or the user loses access, and audits how it went.
+/// Runs a user's gRPC call until it ends, its deadline passes or the user loses access, and audits how it went.
 pub(super) async fn supervise(request: Request, next: Next) -> Response {
     let Some(caller) = request.extensions().get::<Arc<Caller>>().cloned() else {
         return next.run(request).await;
     };
     let started = Instant::now();
+    let deadline = grpc_timeout(request.headers()).and_then(|limit| started.checked_add(limit));
     // The request needs its own check, because the response isn't polled while the client doesn't read it.
-    let request = request.map(|body| Supervised::wrap(body, &caller, Direction::Request));
+    let request = request.map(|body| Supervised::wrap(body, &caller, deadline, Direction::Request));
     // Cancel safe: handlers are cancelled whenever a client disconnects.
     let response = tokio::select! {
         response = next.run(request) => response,
-        status = caller.clone().revoked() => status.into_http(),
+        status = interruption(caller.clone(), deadline) => status.into_http(),
     };
     let failed = failure(response.headers());
     caller.record(failed.as_ref().map_or(Code::Ok, Status::code), started.elapsed());
@@ -201,9 +202,34 @@ pub(super) async fn supervise(request: Request, next: Next) -> Response {
         return response;
     }
     match caller.audit(&[], "").await {
-        Ok(()) => response.map(|body| Supervised::wrap(body, &caller, Direction::Response)),
+        Ok(()) => response.map(|body| Supervised::wrap(body, &caller, deadline, Direction::Response)),
         Err(status) => status.into_http(),
     }
+}
+
+/// Waits until a call must end, and returns why.
+async fn interruption(caller: Arc<Caller>, deadline: Option<Instant>) -> Status {
+    let Some(deadline) = deadline else { return caller.revoked().await };
+
+    let revoked = timeout_at(deadline.into(), caller.revoked()).await;
+    revoked.unwrap_or_else(|_| Status::deadline_exceeded("the call's deadline has passed"))
+}
+
+/// Parses the header that gRPC's `PROTOCOL-HTTP2.md` calls Timeout.
+fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get("grpc-timeout")?.to_str().ok()?;
+    let (count, unit) = text.split_at(text.len().checked_sub(1)?);
+    let unit = match unit {
+        "H" => Duration::from_hours(1),
+        "M" => Duration::from_mins(1),
+        "S" => Duration::from_secs(1),
+        "m" => Duration::from_millis(1),
+        "u" => Duration::from_micros(1),
+        "n" => Duration::from_nanos(1),
+        _ => return None,
+    };
+
+    unit.checked_mul(count.parse().ok()?)
 }
 
 fn failure(headers: &HeaderMap) -> Option<Status> {
@@ -216,24 +242,24 @@ enum Direction {
     Response,
 }
 
-/// A gRPC body that ends with an error once its user has lost access.
+/// A gRPC body that ends with an error at an [`interruption`].
 struct Supervised {
     body: Body,
     caller: Arc<Caller>,
     direction: Direction,
     /// `None` once it has completed.
-    revoked: Option<BoxFuture<'static, Status>>,
+    interrupted: Option<BoxFuture<'static, Status>>,
 }
 
 impl Supervised {
-    fn wrap(body: Body, caller: &Arc<Caller>, direction: Direction) -> Body {
-        let revoked = Some(caller.clone().revoked().boxed());
-        Body::new(Supervised { body, caller: caller.clone(), direction, revoked })
+    fn wrap(body: Body, caller: &Arc<Caller>, deadline: Option<Instant>, direction: Direction) -> Body {
+        let interrupted = Some(interruption(caller.clone(), deadline).boxed());
+        Body::new(Supervised { body, caller: caller.clone(), direction, interrupted })
     }
 
-    /// Returns the last frame of a revoked call.
+    /// Returns the last frame of an interrupted call.
     fn end(&mut self, status: Status) -> Result<Frame<Bytes>, axum::Error> {
-        (self.revoked, self.body) = (None, Body::empty());
+        (self.interrupted, self.body) = (None, Body::empty());
         if self.direction == Direction::Request {
             return Err(axum::Error::new(status));
         }
@@ -251,7 +277,7 @@ impl HttpBody for Supervised {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let frame = match self.revoked.as_mut().map(|revoked| revoked.poll_unpin(context)) {
+        let frame = match self.interrupted.as_mut().map(|interrupted| interrupted.poll_unpin(context)) {
             Some(Poll::Ready(status)) => Some(self.end(status)),
             Some(Poll::Pending) | None => ready!(Pin::new(&mut self.body).poll_frame(context)),
         };

@@ -80,6 +80,7 @@ const CLUSTER: Tests = &[
     ("trust::join_token_admits_one_machine", "CreateJoinToken GetJoinTokens DeleteJoinToken"),
     ("trust::node_is_limited_approved_and_revoked", "ApproveNode RevokeNode"),
     ("trust::rotation_shuts_out_the_old_key_and_keeps_secrets", "GetClusterKey RotateClusterKey"),
+    ("users::only_a_renewable_token_is_renewed", "RenewToken"),
     ("users::audit_log_merges_the_schedulers_and_has_no_secrets", "ExportAuditLog"),
     (
         "users::revocation_ends_open_calls",

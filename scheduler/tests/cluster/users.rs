@@ -6,6 +6,7 @@ use dray_api::access::{self, Right};
 use dray_api::route::{self, Route};
 use dray_client::{Channel, Kind, Selection};
 use dray_proto::status::Reason;
+use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt};
@@ -355,4 +356,33 @@ async fn guesses_leave_traces() {
         entries.into_iter().find(|entry| entry.error == "UNAUTHENTICATED")
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_renewable_token_is_renewed() {
+    let (lab, admin) = TestCluster::start_single().await;
+    let plain = lab.put_user("ann", &["metrics"]).await;
+    let request = wire::CreateTokenRequest { name: "ann".into(), renewable: true, ..Default::default() };
+    let renewable = UserServiceClient::new(admin.clone()).create_token(request).await.unwrap().into_inner();
+    let renew =
+        async |channel| UserServiceClient::new(channel).renew_token(wire::RenewTokenRequest::default()).await;
+
+    for channel in [admin, lab.anonymous(1).with_token(&plain.text).unwrap()] {
+        assert_eq!(renew(channel).await.unwrap_err().code(), Code::InvalidArgument);
+    }
+
+    let renewed = renew(lab.anonymous(1).with_token(&renewable.text).unwrap()).await.unwrap();
+    assert!(renewed.get_ref().expires_at.ms() > renewable.token.unwrap().expires_at.ms());
+}
+
+/// tonic's client enforces a deadline only until the response begins.
+#[tokio::test(flavor = "multi_thread")]
+async fn deadline_ends_an_open_call() {
+    let (_lab, admin) = TestCluster::start_single().await;
+    let mut request = tonic::Request::new(wire::WatchUsersRequest::default());
+    request.set_timeout(std::time::Duration::from_secs(3));
+
+    let watch = UserServiceClient::new(admin).watch_users(request).await.unwrap().into_inner();
+    let ended = timeout(TEST_TIMEOUT, watch.try_for_each(async |_| Ok(()))).await.unwrap();
+    assert_eq!(ended.unwrap_err().code(), Code::DeadlineExceeded);
 }
