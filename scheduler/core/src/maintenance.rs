@@ -9,7 +9,7 @@ use crate::conditions::{DRAINED, of_node};
 use crate::liveness::witnesses;
 use crate::load::ClusterLoad;
 use crate::outcome::BlockedTask;
-use crate::place::{ClusterSnapshot, plan_drain, to_drain, waits_for_budget};
+use crate::place::{ClusterSnapshot, DrainMethod, DrainPlan, plan_drain, to_drain, waits_for_budget};
 use crate::replication::VolumeGroup;
 use crate::state::State;
 use dray_model::ids::NodeName;
@@ -93,6 +93,32 @@ pub fn blocker(state: &State, spec: &MaintenanceSpec, node: &Node, seen: &Observ
             "{name} runs no commands of users; set `maintenance.allow_commands = true` in its node-agent.toml"
         ));
     }
+    let remedy = if spec.allow_stop {
+        ""
+    } else {
+        "; to stop such tasks during their machine's turn, use --allow-stop"
+    };
+    let blocked = plan_turn(state, spec, name, seen).blocked;
+    let stays = blocked.first().map(|BlockedTask { task, reason }| match blocked.len() - 1 {
+        0 => format!("{task} can't leave {name}: {reason}{remedy}"),
+        more => format!("{task} and {more} more can't leave {name}: {reason}{remedy}"),
+    });
+    quorum_blocker(state, spec, node, seen).or_else(|| broken_machine(state)).or(stays)
+}
+
+/// Returns the tasks that would lose their memory if a node's turn began now.
+pub fn stopped_tasks(
+    state: &State,
+    spec: &MaintenanceSpec,
+    name: &NodeName,
+    seen: &Observation,
+) -> Vec<TaskId> {
+    let mut fallbacks = plan_turn(state, spec, name, seen).fallbacks;
+    fallbacks.retain(|_, (method, _)| matches!(method, DrainMethod::Restart | DrainMethod::Stop));
+    fallbacks.into_keys().collect()
+}
+
+fn plan_turn(state: &State, spec: &MaintenanceSpec, name: &NodeName, seen: &Observation) -> DrainPlan {
     let mut draft = state.clone();
     crate::apply(
         &mut draft,
@@ -100,17 +126,8 @@ pub fn blocker(state: &State, spec: &MaintenanceSpec, node: &Node, seen: &Observ
         &Command::new(state.clock_ms(), Op::Drain { node: name.clone() }),
     );
     draft.edit_node(name, |node| node.outage = Some(PlannedOutage { allow_stop: spec.allow_stop }));
-    let remedy = if spec.allow_stop {
-        ""
-    } else {
-        "; to stop such tasks during their machine's turn, use --allow-stop"
-    };
-    let blocked = plan_drain(ClusterSnapshot::with_loads(&draft, &seen.loads), name).blocked;
-    let stays = blocked.first().map(|BlockedTask { task, reason }| match blocked.len() - 1 {
-        0 => format!("{task} can't leave {name}: {reason}{remedy}"),
-        more => format!("{task} and {more} more can't leave {name}: {reason}{remedy}"),
-    });
-    quorum_blocker(state, spec, node, seen).or_else(|| broken_machine(state)).or(stays)
+
+    plan_drain(ClusterSnapshot::with_loads(&draft, &seen.loads), name)
 }
 
 fn quorum_blocker(state: &State, spec: &MaintenanceSpec, node: &Node, seen: &Observation) -> Option<String> {

@@ -11,7 +11,9 @@ use dray_proto::internal::{DrainSelfRequest, DrainSelfResponse};
 use dray_proto::time::{WireTime, from_ms};
 use dray_proto::v1 as wire;
 use scheduler_core::command::MaintenanceChange;
-use scheduler_core::maintenance::{Observation, blocker, order, scheduler_on, shutdown_progress};
+use scheduler_core::maintenance::{
+    Observation, blocker, order, scheduler_on, shutdown_progress, stopped_tasks,
+};
 use scheduler_core::{Op, Refusal, State};
 use std::time::Duration;
 use tonic::{Request, Response, Status};
@@ -49,9 +51,13 @@ impl MaintenanceService for Api {
         let start = Op::Maintain(MaintenanceChange::Start { spec: spec.clone(), nodes: nodes.clone() });
         let seen = self.observe_for_maintenance(true).await;
         let check = move || {
-            nodes.iter().map(|name| blocker(&state, &spec, state.node(name)?, &seen)).collect::<Vec<_>>()
+            let blockers: Vec<_> =
+                nodes.iter().map(|name| blocker(&state, &spec, state.node(name)?, &seen)).collect();
+            let stopped: Vec<_> =
+                nodes.iter().map(|name| stopped_tasks(&state, &spec, name, &seen)).collect();
+            (blockers, stopped)
         };
-        let blockers =
+        let (blockers, stopped) =
             tokio::task::spawn_blocking(check).await.map_err(|error| Status::internal(error.to_string()))?;
         let wire::StartMaintenanceRequest { request_id, validate_only, .. } = request;
         // A retry of the request that has started the maintenance finds its first node draining, or down.
@@ -60,8 +66,11 @@ impl MaintenanceService for Api {
             return Err(refusal_status(Refusal::Maintenance { problem: problem.clone() }));
         }
         let mut started = render(&self.write(start, WriteOptions { request_id, validate_only }).await?.0)?;
-        for (machine, blocker) in started.machines.iter_mut().zip(blockers).filter(|_| validate_only) {
-            machine.blocker = blocker.unwrap_or_default();
+        if validate_only {
+            for ((machine, blocker), stopped) in started.machines.iter_mut().zip(blockers).zip(stopped) {
+                machine.blocker = blocker.unwrap_or_default();
+                machine.stopped_tasks = stopped.iter().map(ToString::to_string).collect();
+            }
         }
         Ok(Response::new(started))
     }
@@ -184,6 +193,7 @@ fn render(state: &State) -> Result<wire::Maintenance, Status> {
             tasks: u32::try_from(state.tasks_on(name).count()).unwrap_or(u32::MAX),
             scheduler: state.node(name).and_then(|node| scheduler_on(state, node)).unwrap_or_default(),
             blocker: String::new(),
+            stopped_tasks: Vec::new(),
         }
     };
     let with_agent: Vec<u64> = state.nodes().values().filter_map(|node| scheduler_on(state, node)).collect();

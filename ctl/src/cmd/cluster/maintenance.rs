@@ -204,6 +204,13 @@ async fn start(
         ReportFormat::Json if args.dry_run || is_blocked => print(&plan, args.output, out)?,
         ReportFormat::Json => {}
     }
+    for machine in plan.machines.iter().filter(|machine| !machine.stopped_tasks.is_empty()) {
+        out.note(format_args!(
+            "stopped during the turn of {}: {}",
+            machine.node,
+            machine.stopped_tasks.join(", ")
+        ));
+    }
     for id in &plan.skipped_schedulers {
         out.note(format_args!("scheduler {id} is on a machine without a node agent, which is left alone"));
     }
