@@ -164,7 +164,7 @@ impl Api {
 
     /// Fails if this scheduler has lost its leader for good, so that a long call doesn't serve a stale state.
     async fn require_leader(&self) -> Result<(), Status> {
-        if self.cluster.handle().status().leader.is_none() {
+        if self.cluster.is_cut_off() {
             self.cluster.read_barrier().await?;
         }
         Ok(())

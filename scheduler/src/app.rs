@@ -88,6 +88,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     background.spawn(notifier::run(cluster.clone(), sessions.clone()));
     background.spawn(upgrade::run(cluster.clone(), sessions.clone()));
     background.spawn(sessions.clone().observe_leaders(cluster.clone()));
+    background.spawn(cluster.clone().check_freshness());
     background.spawn(renewing);
     background.spawn(trust::finish_rotations(cluster.clone()));
     background.spawn(endpoints.run());

@@ -16,6 +16,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tokio::time::Instant;
 use tonic::{Code, Status};
 
 /// Interval at which an open call checks that its user still has access.
@@ -128,17 +129,15 @@ impl Caller {
 
     /// Waits until the call must end, and returns why.
     pub async fn revoked(self: Arc<Caller>) -> Status {
-        let mut leaderless = Duration::ZERO;
+        let started = Instant::now();
         loop {
             tokio::time::sleep(RECHECK_INTERVAL).await;
             if let Err(status) = self.recheck() {
                 return status;
             }
 
-            let is_informed = self.cluster.handle().status().leader.is_some()
-                || self.claim.credential == Credential::Socket;
-            leaderless = if is_informed { Duration::ZERO } else { leaderless + RECHECK_INTERVAL };
-            if leaderless >= LEADERLESS_MAX {
+            let uninformed = self.cluster.current_at().max(started).elapsed();
+            if uninformed >= LEADERLESS_MAX && self.claim.credential != Credential::Socket {
                 return self.cluster.not_leader();
             }
         }

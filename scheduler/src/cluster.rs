@@ -31,6 +31,12 @@ use tonic::transport::Channel;
 
 /// How long a read or write of the cluster state is retried while no Raft leader serves it.
 const LEADER_RETRY_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long a read is retried once the leader has been missing for longer. Another scheduler may have one.
+const OUTAGE_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a scheduler checks that it is up to date, unless reads do so.
+const FRESHNESS_INTERVAL: Duration = Duration::from_secs(1);
+/// How long streams go on without such a check. Longer than an election.
+pub const STALENESS_MAX: Duration = Duration::from_secs(5);
 /// Timeout for a single request to the Raft leader.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for fetching another scheduler's status.
@@ -72,6 +78,7 @@ pub struct Cluster {
     backup_error: Arc<Mutex<String>>,
     /// Resource usage reported by the nodes. Empty unless this scheduler is the leader.
     metrics: Arc<Mutex<Metrics>>,
+    current_at: Arc<Mutex<Instant>>,
 }
 
 impl Cluster {
@@ -92,6 +99,7 @@ impl Cluster {
             other_cluster: Arc::default(),
             backup_error: Arc::default(),
             metrics: Arc::default(),
+            current_at: Arc::new(Mutex::new(Instant::now())),
         }
     }
 
@@ -370,7 +378,7 @@ impl Cluster {
     /// Fails if no leader confirms the read index in time.
     pub async fn read_barrier(&self) -> Result<(), ReadError> {
         self.handle.cluster_id().ok_or(ReadError::Uninitialized)?;
-        let deadline = Instant::now() + LEADER_RETRY_TIMEOUT;
+        let deadline = (self.current_at() + LEADER_RETRY_TIMEOUT).max(Instant::now() + OUTAGE_RETRY_TIMEOUT);
         while self.try_read_barrier().await.is_none() {
             if Instant::now() > deadline {
                 return Err(ReadError::NoLeader);
@@ -378,6 +386,36 @@ impl Cluster {
             tokio::time::sleep(RETRY_DELAY).await;
         }
         Ok(())
+    }
+
+    /// When this scheduler last passed a read barrier. To know a leader isn't enough: behind a one-way
+    /// partition, a follower gets heartbeats but no entries.
+    pub fn current_at(&self) -> Instant {
+        *self.current_at.lock()
+    }
+
+    /// Whether this scheduler knows no leader, or can't follow it.
+    pub fn is_cut_off(&self) -> bool {
+        self.handle.status().leader.is_none() || self.current_at().elapsed() >= STALENESS_MAX
+    }
+
+    /// Keeps [`Cluster::current_at`] recent. Never returns.
+    pub async fn check_freshness(self) {
+        loop {
+            tokio::time::sleep(FRESHNESS_INTERVAL).await;
+            if self.current_at().elapsed() >= FRESHNESS_INTERVAL {
+                self.try_read_barrier().await;
+            }
+        }
+    }
+
+    /// Returns once this scheduler hasn't been known to be up to date for `limit`, counted from now at the earliest.
+    pub async fn until_stale(self, limit: Duration) {
+        let mut since = Instant::now();
+        while since.elapsed() < limit {
+            tokio::time::sleep_until(since + limit).await;
+            since = self.current_at();
+        }
     }
 
     async fn try_read_barrier(&self) -> Option<()> {
@@ -389,7 +427,10 @@ impl Cluster {
                     .index
             }
         };
-        timeout(ATTEMPT_TIMEOUT, self.handle.wait_applied(index)).await.ok()
+        timeout(ATTEMPT_TIMEOUT, self.handle.wait_applied(index)).await.ok()?;
+
+        *self.current_at.lock() = Instant::now();
+        Some(())
     }
 }
 

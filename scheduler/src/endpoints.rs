@@ -15,9 +15,8 @@ mod subscribers;
 
 use crate::api::error::refusal_status;
 use crate::auth;
-use crate::cluster::{Cluster, RpcResult};
+use crate::cluster::{Cluster, RpcResult, STALENESS_MAX};
 use crate::raft::error::ReadError;
-use crate::raft::host::RaftStatus;
 use catalog::Catalog;
 use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
 use dray_proto::convert::ValidationError;
@@ -37,9 +36,6 @@ use wire::endpoint_service_server::EndpointServiceServer;
 
 /// Timeout for a node's first subscription request on a new stream of endpoint locations.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a scheduler keeps streaming endpoint locations to nodes while there is no Raft leader. Longer
-/// than an election.
-const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a scheduler without a Raft leader keeps streaming endpoint locations to nodes that accept stale
 /// data. Those nodes then try another scheduler.
 const LEADERLESS_STALE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -148,9 +144,8 @@ impl wire::endpoint_service_server::EndpointService for EndpointsService {
         if self.cluster.handle().view(|state| state.identity().is_on_hold()) {
             return Err(refusal_status(Refusal::ClusterOnHold));
         }
-        let leaderless_timeout =
-            if first.allow_stale { LEADERLESS_STALE_TIMEOUT } else { LEADERLESS_TIMEOUT };
-        let too_old = without_leader(self.cluster.handle().subscribe_status(), leaderless_timeout);
+        let leaderless_timeout = if first.allow_stale { LEADERLESS_STALE_TIMEOUT } else { STALENESS_MAX };
+        let too_old = self.cluster.clone().until_stale(leaderless_timeout);
         let (queue, responses) = mpsc::channel(RESPONSE_QUEUE_LEN);
         let (id, wake) = self.shared.lock().subscribers.open(node);
         let catalog =
@@ -159,17 +154,6 @@ impl wire::endpoint_service_server::EndpointService for EndpointsService {
         stream.update_subscription(first)?;
         tokio::spawn(stream.run(requests, too_old));
         Ok(Response::new(ReceiverStream::new(responses)))
-    }
-}
-
-/// Returns once this scheduler has known no Raft leader for `limit`.
-async fn without_leader(mut raft_status: watch::Receiver<RaftStatus>, limit: Duration) {
-    // A stopped Raft host counts as having no leader.
-    while raft_status.wait_for(|now| now.leader.is_none()).await.is_ok() {
-        let found = timeout(limit, raft_status.wait_for(|now| now.leader.is_some())).await;
-        if !matches!(found, Ok(Ok(_))) {
-            return;
-        }
     }
 }
 

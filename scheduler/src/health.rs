@@ -14,8 +14,8 @@ pub fn problem(cluster: &Cluster) -> Option<&'static str> {
     if raft.cluster_id().is_none() {
         return Some("this scheduler belongs to no cluster yet");
     }
-    if raft.status().leader.is_none() {
-        return Some("this scheduler knows no leader");
+    if cluster.is_cut_off() {
+        return Some("this scheduler reaches no leader");
     }
     raft.view(|state| state.identity().is_on_hold()).then_some("the cluster is on hold")
 }

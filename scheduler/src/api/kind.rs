@@ -6,7 +6,7 @@
 use super::error::{invalid, parse_field};
 use super::{Api, WriteOptions};
 use crate::auth::denied;
-use crate::cluster::RpcResult;
+use crate::cluster::{RpcResult, STALENESS_MAX};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use dray_api::Object;
@@ -347,6 +347,7 @@ impl Api {
             tokio::select! {
                 _ = applied.changed() => {}
                 _ = status.changed() => {}
+                () = self.cluster.clone().until_stale(STALENESS_MAX) => {}
                 () = sleep(RECHECK_INTERVAL), if is_volatile => {}
                 () = sleep(left()) => {}
             }

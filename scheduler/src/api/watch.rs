@@ -9,7 +9,7 @@
 use super::Api;
 use super::kind::{Kind, RECHECK_INTERVAL, Selection, View};
 use super::stream::{ResponseStream, Sender, produce};
-use crate::cluster::RpcResult;
+use crate::cluster::{RpcResult, STALENESS_MAX};
 use crate::raft::ring::Compacted;
 use dray_proto::status::Reason;
 use dray_proto::v1::WatchEventType;
@@ -96,9 +96,11 @@ impl<K: Kind, M> Watch<K, M> {
             // Cancel safe: all arms only wait. The senders live as long as `raft`.
             tokio::select! {
                 _ = applied.changed() => {}
-                _ = status.changed() => self.api.require_leader().await?,
+                _ = status.changed() => {}
+                () = self.api.cluster.clone().until_stale(STALENESS_MAX) => {}
                 () = sleep_until(recheck_at), if !self.volatile.is_empty() => {}
             }
+            self.api.require_leader().await?;
         }
     }
 
