@@ -19,7 +19,9 @@ pub mod waiting;
 
 pub(crate) use constraints::{Constraints, SoftRuleScore, mebibytes};
 pub(crate) use deadline::TimeSlot;
-pub(crate) use draining::{Departure, departure, idle_departure, time_slots, to_drain, waits_for_budget};
+pub(crate) use draining::{
+    Departure, departure, idle_departure, is_crashing, stop_and_move, time_slots, to_drain, waits_for_budget,
+};
 pub use draining::{DrainMethod, DrainPlan, plan_drain};
 pub use migration::{FeasibleMigration, MigrationRequest, can_migrate, check_migration, choose_targets};
 pub(crate) use migration::{TargetSelection, check_migrations, migration_constraints};

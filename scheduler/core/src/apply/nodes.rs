@@ -81,12 +81,19 @@ fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
     };
     node.relabel();
     node.unprobed |= booted;
+    if booted || came_back {
+        // The machine may have been repaired, which its probes need time to show.
+        for fault in node.faults.values_mut() {
+            fault.since_ms = state.clock_ms();
+        }
+    }
     let deadline = node.drain_deadline.take_if(|_| booted);
     if node != old {
         state.put_node(node);
     }
     if came_back {
         state.info(&name, "Ready", "node is ready again");
+        announce_isolated(state);
     }
     set_silent(state, &name, false);
     if booted {
@@ -137,6 +144,7 @@ fn join(state: &mut State, name: &NodeName, info: &NodeInfo) -> Result<(), Refus
     state.put_node(Node::new(name.clone(), info.clone(), overlay_ip, now_ms));
     stop_tasks_of_predecessor(state, name);
     init_witnesses(state, name);
+    announce_isolated(state);
     state.info(name, "Registered", format!("node registered with overlay IP {overlay_ip}"));
     Ok(())
 }
@@ -192,6 +200,7 @@ pub(super) fn mark_lost(state: &mut State, name: &NodeName, session: u64) -> OpR
     state.warn(name, "Lost", "node stopped sending heartbeats");
     abort_of_node(state, name, "is lost");
     mark_unknown(state, name);
+    announce_isolated(state);
     Ok(Reply::Done)
 }
 
@@ -266,6 +275,7 @@ fn set_silent(state: &mut State, name: &NodeName, silent: bool) {
         });
         // Watchers must see that the tasks' readiness has changed.
         state.announce_tasks_on(name);
+        announce_isolated(state);
         match silent {
             true => state.warn(name, "Silent", "node is missing heartbeats; its lease is about to expire"),
             false => state.info(name, "HeartbeatResumed", "node is sending heartbeats again"),
@@ -418,12 +428,17 @@ pub(super) fn record_faults(state: &mut State, name: &NodeName, failures: &Probe
         node.unprobed = false;
     });
 
-    // Whether these nodes' tasks get connections depends on how many of them there are.
     if before.contains_key(&NodeProbe::Overlay) != failures.contains_key(&NodeProbe::Overlay) {
-        let affected = state.nodes().values().filter(|node| node.name == *name || !node.is_reachable());
-        for node in affected.map(|node| node.name.clone()).collect::<Vec<_>>() {
-            state.announce_tasks_on(&node);
-        }
+        state.announce_tasks_on(name);
+        announce_isolated(state);
+    }
+}
+
+/// Has watchers look again at [`State::is_isolated`], which depends on all responsive nodes.
+fn announce_isolated(state: &mut State) {
+    let affected = state.nodes().values().filter(|node| node.faults.contains_key(&NodeProbe::Overlay));
+    for node in affected.map(|node| node.name.clone()).collect::<Vec<_>>() {
+        state.announce_tasks_on(&node);
     }
 }
 

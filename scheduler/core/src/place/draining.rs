@@ -304,11 +304,16 @@ fn is_being_cleaned_up(state: &State, task: &Task) -> bool {
 /// Returns the command that takes a failed or crash-looping task off a draining node. It has no processes
 /// to migrate, so it is stopped, and its volumes are moved.
 pub(crate) fn idle_departure(snapshot: &ClusterSnapshot<'_>, task: &Task) -> Option<Op> {
-    let state = snapshot.state();
-    if !matches!(task.observed.phase, TaskPhase::BackOff | TaskPhase::Failed) {
-        return None;
-    }
+    if is_crashing(task) { stop_and_move(snapshot, task) } else { None }
+}
 
+pub(crate) fn is_crashing(task: &Task) -> bool {
+    matches!(task.observed.phase, TaskPhase::BackOff | TaskPhase::Failed)
+}
+
+/// Returns the command that stops a task and moves its volumes, unless they have nowhere to go.
+pub(crate) fn stop_and_move(snapshot: &ClusterSnapshot<'_>, task: &Task) -> Option<Op> {
+    let state = snapshot.state();
     let stop = Op::StopTask { task: task.id.clone() };
     let Some(volume) = state.carried_volumes(&task.id).next() else { return Some(stop) };
     // After a failed move, the task has started here again.

@@ -1,16 +1,32 @@
-//! Migrates tasks off nodes that can't serve them, whatever the balancer's mode.
+//! Moves tasks off nodes that can't serve them, whatever the balancer's mode.
 
 use dray_model::node_probe::NodeProbe;
-use dray_model::{Node, Task};
+use dray_model::spec::{MigrationFallback, NodeLossPolicy};
+use dray_model::{DesiredState, Node, Task, TaskPhase};
 
 use super::Plan;
+use crate::checkpoints;
+use crate::command::Op;
 use crate::disruption_budget::DisruptionBudgets;
+use crate::place::replacing::start_constraints;
 use crate::place::room::{DISPLACED_MAX, automatic_target, relieving};
-use crate::place::{ClusterSnapshot, Horizon, TaskRequirements, check_capacity, to_drain};
+use crate::place::{
+    ClusterSnapshot, Horizon, Ranking, TaskRequirements, check_capacity, is_crashing, stop_and_move, to_drain,
+};
 
 /// How long a probe must fail before tasks leave. Other nodes may be about to report the same.
 const FAULT_DELAY_MS: u64 = 10_000;
+/// How long it must fail before a task that hasn't migrated is restarted, unless its lease is longer.
+const RESTART_DELAY_MS: u64 = 60_000;
 const EVICTIONS_PER_NODE_MAX: usize = 2;
+
+/// Tasks of which one or more should leave their node.
+struct Eviction<'a> {
+    tasks: Vec<&'a Task>,
+    reason: String,
+    /// When the probe began to fail, if that is the reason.
+    fault_since_ms: Option<u64>,
+}
 
 pub(super) fn plan_evictions<'a>(
     snapshot: &mut ClusterSnapshot<'a>,
@@ -18,35 +34,92 @@ pub(super) fn plan_evictions<'a>(
     plan: &mut Plan,
 ) {
     for node in snapshot.state().nodes().values().filter(|node| node.is_responsive() && !node.draining) {
-        let Some((tasks, reason)) = suffering(snapshot, node).or_else(|| overcommitting(snapshot, node))
-        else {
-            continue;
-        };
-
-        if super::drain::outgoing_migrations(snapshot.state(), &node.name) >= EVICTIONS_PER_NODE_MAX {
-            continue;
-        }
-
-        // One task leaves in each pass, because that may be enough.
-        let candidates = tasks.into_iter().filter(|task| !snapshot.is_leaving(task) && budgets.allows(task));
-        let found = candidates
-            .take(4 * DISPLACED_MAX)
-            .find_map(|task| Some((task, automatic_target(snapshot, task)?)));
-        if let Some((task, target)) = found {
-            budgets.take(task);
-            snapshot.migrate(task, &target);
-            plan.push_migration(&task.id, target, &reason);
+        if let Some(eviction) = suffering(snapshot, node).or_else(|| overcommitting(snapshot, node))
+            && super::drain::outgoing_migrations(snapshot.state(), &node.name) < EVICTIONS_PER_NODE_MAX
+        {
+            evict_one(snapshot, budgets, eviction, plan);
         }
     }
 }
 
-/// Returns the tasks that depend on a failing probe, and the reason. Tasks stay if most nodes have the
+/// One task leaves in each pass, because that may be enough.
+fn evict_one<'a>(
+    snapshot: &mut ClusterSnapshot<'a>,
+    budgets: &mut DisruptionBudgets<'a>,
+    eviction: Eviction<'a>,
+    plan: &mut Plan,
+) {
+    let Eviction { mut tasks, reason, fault_since_ms } = eviction;
+    tasks.retain(|task| {
+        task.desired == DesiredState::Run && !snapshot.is_leaving(task) && budgets.allows(task)
+    });
+    tasks.truncate(4 * DISPLACED_MAX);
+
+    if let Some((task, target)) =
+        tasks.iter().find_map(|task| Some((task, automatic_target(snapshot, task)?)))
+    {
+        budgets.take(task);
+        snapshot.migrate(task, &target);
+        plan.push_migration(&task.id, target, &reason);
+    } else if let Some((task, stop)) =
+        tasks.iter().find_map(|task| Some((task, restart_elsewhere(snapshot, task, fault_since_ms?)?)))
+    {
+        let event = Op::RecordEvent {
+            object: format!("task/{}", task.id),
+            reason: "Evicted".into(),
+            message: format!("{reason}: restarting on another node, because it can't migrate"),
+        };
+        budgets.take(task);
+        plan.push_for(&task.id, Op::Batch { steps: vec![stop, event] }, reason);
+    }
+}
+
+/// Returns the command that restarts a task on another node, if the loss of its node would have by now,
+/// or it has no memory to lose.
+fn restart_elsewhere(snapshot: &ClusterSnapshot<'_>, task: &Task, fault_since_ms: u64) -> Option<Op> {
+    let state = snapshot.state();
+    let spec = &state.workload(&task.id.workload)?.spec;
+    // Otherwise, several tasks would be stopped for the same free capacity.
+    let is_on_its_way = |other: &Task| other.desired == DesiredState::Stop && other.suspended.is_none();
+    if !spec.migration.automatic
+        || task.migration.is_some()
+        || state.tasks_on(task.node.as_ref()?).any(is_on_its_way)
+    {
+        return None;
+    }
+
+    // A task that has started here during the fault has failed to move its volumes.
+    let has_returned = spec.template.has_volumes() && task.observed.since_ms > fault_since_ms;
+    let is_allowed =
+        spec.node_loss() == NodeLossPolicy::Restart || spec.migration.fallback == MigrationFallback::Restart;
+    let due_ms = fault_since_ms + RESTART_DELAY_MS.max(state.epoch_grants().lease_ms(&task.id));
+    let is_stuck = snapshot.now_ms() >= due_ms && !may_migrate_soon(snapshot, task);
+    if !(is_crashing(task) || (is_allowed && is_stuck && !has_returned)) {
+        return None;
+    }
+
+    let mut constraints = start_constraints(snapshot, task, spec);
+    constraints.needs.pinned = None;
+    Ranking::new(snapshot, constraints).nodes().find(|node| task.node.as_ref() != Some(&node.name))?;
+
+    stop_and_move(snapshot, task)
+}
+
+fn may_migrate_soon(snapshot: &ClusterSnapshot<'_>, task: &Task) -> bool {
+    task.paused
+        || task.observed.phase != TaskPhase::Running
+        || task.migration_history.urgent_retry_ms() > Some(snapshot.now_ms())
+        || checkpoints::in_progress(snapshot.state(), &task.id).is_some()
+}
+
+/// Returns the tasks that depend on a failing probe. Tasks stay if most nodes have the
 /// fault, or they would all rush to the first that recovers.
-fn suffering<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<(Vec<&'a Task>, String)> {
+fn suffering<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<Eviction<'a>> {
     let state = snapshot.state();
     for (probe, fault) in state.faults_of(node) {
         // A migration needs the disk. Without it, the node gives up its lease instead.
         if *probe == NodeProbe::Disk
+            || node.unprobed
             || snapshot.now_ms() < fault.since_ms + FAULT_DELAY_MS
             || state.failing_percent(probe) > 50
         {
@@ -64,14 +137,18 @@ fn suffering<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<(Vec<&'a
             })
         });
         if !tasks.is_empty() {
-            return Some((tasks, format!("node condition: {probe} fails on {}", node.name)));
+            return Some(Eviction {
+                tasks,
+                reason: format!("node condition: {probe} fails on {}", node.name),
+                fault_since_ms: Some(fault.since_ms),
+            });
         }
     }
     None
 }
 
-/// Returns the tasks that could relieve a node which a resize has overcommitted, and the reason.
-fn overcommitting<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<(Vec<&'a Task>, String)> {
+/// Returns the tasks that could relieve a node which a resize has overcommitted.
+fn overcommitting<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<Eviction<'a>> {
     let capacity = node.info.allocatable();
     check_capacity(snapshot.state().used(&node.name), capacity).err()?;
     let state = snapshot.state();
@@ -82,5 +159,9 @@ fn overcommitting<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<(Ve
     let blocker =
         check_capacity(snapshot.reserved(&node.name, Horizon::AfterDepartures).amounts, capacity).err()?;
 
-    Some((relieving(snapshot, node, &blocker), format!("capacity: {} is overcommitted", node.name)))
+    Some(Eviction {
+        tasks: relieving(snapshot, node, &blocker),
+        reason: format!("capacity: {} is overcommitted", node.name),
+        fault_since_ms: None,
+    })
 }
