@@ -9,12 +9,14 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use dray_linux::file::replace_file;
 use dray_model::node_probe::{NodeProbe, ProbeFailures};
 use futures::future::join_all;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -27,15 +29,17 @@ const FAILURES_MIN: u32 = 4;
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// A busy disk can take a minute for one write. The kernel reports a hung task after two.
 const HANG_TIMEOUT: Duration = Duration::from_mins(3);
+/// A share's server that is down makes calls hang, and not fail.
+const SHARE_HANG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the node's probes, and holds their results. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeConditions {
     machine: Machine,
     node: NodeHandle,
-    /// `None` until every probe has had a result.
+    /// `None` until every probe has had a result, or the disk has failed.
     pub(crate) failures: watch::Sender<Option<ProbeFailures>>,
-    results: watch::Sender<BTreeMap<NodeProbe, Option<String>>>,
+    results: Arc<Mutex<BTreeMap<NodeProbe, Option<String>>>>,
 }
 
 impl NodeConditions {
@@ -44,7 +48,7 @@ impl NodeConditions {
             machine: machine.clone(),
             node: node.clone(),
             failures: watch::Sender::default(),
-            results: watch::Sender::default(),
+            results: Arc::default(),
         }
     }
 
@@ -69,13 +73,15 @@ impl NodeConditions {
     }
 
     async fn watch(&self, probe: NodeProbe) {
+        let hang_timeout =
+            if matches!(probe, NodeProbe::SharedPath(_)) { SHARE_HANG_TIMEOUT } else { HANG_TIMEOUT };
         let mut failures = 0;
         loop {
             let mut check = pin!(self.check(&probe));
-            let result = match timeout(HANG_TIMEOUT, &mut check).await {
+            let result = match timeout(hang_timeout, &mut check).await {
                 Ok(result) => result,
                 Err(_) => {
-                    self.record(&probe, Some(format!("{probe} hasn't responded for minutes; see `dmesg`")));
+                    self.record(&probe, Some(format!("{probe} hangs; see `dmesg`")));
                     check.await
                 }
             };
@@ -106,16 +112,17 @@ impl NodeConditions {
     }
 
     fn record(&self, probe: &NodeProbe, failure: Option<String>) {
-        if self.results.borrow().get(probe) == Some(&failure) {
+        let mut results = self.results.lock();
+        if results.get(probe) == Some(&failure) {
             return;
         }
         if let Some(message) = &failure {
             tracing::warn!("node probe `{probe}` fails: {message}");
         }
-        self.results.send_modify(|results| drop(results.insert(probe.clone(), failure)));
+        results.insert(probe.clone(), failure);
 
-        let results = self.results.borrow();
-        if results.len() == self.probes().len() {
+        let has_lost_disk = matches!(results.get(&NodeProbe::Disk), Some(Some(_)));
+        if has_lost_disk || results.len() == self.probes().len() {
             let failures = results
                 .iter()
                 .filter_map(|(probe, failure)| Some((probe.clone(), failure.clone()?)))
