@@ -91,6 +91,7 @@ test-all: export PROPTEST_CASES := 256
 test-all: test test-api test-upgrade programs sim soak campaigns fuzz test-vm ## everything, also what takes hours
 
 campaigns: images caddy console-tools ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages; runbooks; the console's views; fault coverage of the simulation
+	deploy/host/install-tools.sh mkfs.xfs:xfsprogs
 	CARGO_PROFILE_DEV_OPT_LEVEL=1 cargo test --locked -p dray-sim --test seeds -- --ignored campaign_
 	cargo build --locked --release $(BINARIES)
 	cargo test --locked --release -p dray-e2e --test e2e -- --ignored --test-threads 1 campaign_

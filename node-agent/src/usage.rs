@@ -182,13 +182,14 @@ fn record(
 /// `[capacity]`, those have the rest of the machine's CPUs first, and their memory doesn't count.
 fn non_task_usage(machine: &Machine, tasks: TaskUsage, before: &Counters, now: &Counters) -> TaskUsage {
     let (configured, capacity) = (&machine.config.capacity, machine.about.capacity);
-    let (idle, all) =
-        (now.ticks.0.saturating_sub(before.ticks.0), now.ticks.1.saturating_sub(before.ticks.1));
-    let idle_millis = u64::from(machine.about.capabilities.cpus) * 1000 * idle / all.max(1);
+    let unused_millis = capacity.cpu_millis.saturating_sub(tasks.cpu_millis);
     // No migration between nodes on one kernel would escape its other processes.
     let is_inescapable = configured.cpu.is_some() && machine.config.shares_kernel();
-    let cpu_millis =
-        if is_inescapable { 0 } else { capacity.cpu_millis.saturating_sub(tasks.cpu_millis + idle_millis) };
+    let cpu_millis = if is_inescapable {
+        0
+    } else {
+        unavailable_millis(unused_millis, machine.about.capabilities.cpus, before.ticks, now.ticks)
+    };
     let taken_bytes = capacity.memory_bytes.saturating_sub(now.available_bytes);
     let bytes =
         if configured.memory.is_some() { 0 } else { taken_bytes.saturating_sub(tasks.unreclaimable_bytes) };
@@ -220,5 +221,25 @@ fn combine(one: TaskUsage, other: TaskUsage) -> TaskUsage {
         working_set_bytes: one.working_set_bytes + other.working_set_bytes,
         unreclaimable_bytes: one.unreclaimable_bytes + other.unreclaimable_bytes,
         ..if one.cpu_millis >= other.cpu_millis { one } else { other }
+    }
+}
+
+/// Returns how much of the capacity that tasks haven't used wasn't idle either.
+fn unavailable_millis(unused_millis: u64, cpus: u32, before: (u64, u64), now: (u64, u64)) -> u64 {
+    let idle_ticks = now.0.saturating_sub(before.0);
+    let all_ticks = now.1.saturating_sub(before.1);
+
+    unused_millis.saturating_sub(u64::from(cpus) * 1000 * idle_ticks / all_ticks.max(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Of four CPUs, the node offers two, and its tasks use one.
+    #[test]
+    fn stolen_cpu_counts_once_the_rest_of_the_machine_is_busy() {
+        let unavailable = [300, 100, 50, 0].map(|idle| unavailable_millis(1000, 4, (0, 0), (idle, 400)));
+        assert_eq!(unavailable, [0, 0, 500, 1000]);
     }
 }

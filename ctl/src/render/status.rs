@@ -243,6 +243,9 @@ fn text(view: &StatusView<'_>, has_leader: bool) -> String {
             "tasks keep running on nodes that can reach more than half of all nodes; on other nodes, tasks with a lease are frozen\n",
         );
         text.push_str("showing the last known state; if the schedulers are lost for good, see `clusterctl cluster recover`\n");
+        text.push_str(
+            "if only their addresses have changed, run `clusterctl scheduler add` with each new one\n",
+        );
     }
     let (nodes, tasks) = (view.nodes.unwrap_or_default(), view.tasks.unwrap_or_default());
     let agents: Vec<String> =

@@ -10,10 +10,14 @@ set -E
 
 fail() { echo "$1" && return 1; }
 
-# Runs the indented commands of section $2 of docs/$1.
+# Prints the indented commands of section $2 of docs/$1.
+commands_of() {
+    awk -v heading="$2" '/^#/ { inside = (substr($0, index($0, " ") + 1) == heading) } inside && /^    [a-z(]/' "$repository/docs/$1"
+}
+
 follow() {
     local commands
-    commands=$(awk -v heading="$2" '/^#/ { inside = (substr($0, index($0, " ") + 1) == heading) } inside && /^    [a-z(]/' "$repository/docs/$1")
+    commands=$(commands_of "$1" "$2")
     [[ -n $commands ]] || fail "docs/$1 has no commands under $2"
     eval "$commands"
 }
@@ -144,6 +148,45 @@ runbooks() {
     clusterctl node add root@192.0.2.2
     clusterctl migrate redis-0 --to a
     stop_client
+}
+
+# The runbooks of schedulers.md, and those of recovery.md that give up a cluster.
+moves() {
+    local number
+    follow install.md 'Create a cluster'
+    start_client b
+
+    follow schedulers.md 'Add a scheduler'
+    follow schedulers.md 'Remove a scheduler'
+    ssh root@192.0.2.1 clusterctl leave --only scheduler --yes
+    [[ $(schedulers) == '[2,3,4]' ]]
+
+    # The numbered steps of "Change an address", which take longer than a node's lease.
+    for number in 2 3 4; do ssh "root@192.0.2.$number" systemctl stop dray-scheduler; done
+    for number in 1 2 3 4; do
+        ssh "root@192.0.2.$number" "sed -i 's/192.0.2.1:7000/192.0.2.2:7000/; s/:7000/:7001/g' /etc/dray/node-agent.toml
+            systemctl restart dray-node-agent"
+    done
+    sleep 15
+    for number in 2 3 4; do
+        ssh "root@192.0.2.$number" "sed -i 's/:7000/:7001/' /etc/dray/scheduler.toml && systemctl restart dray-scheduler"
+    done
+    eventually refused 'clusterctl scheduler add' ssh root@192.0.2.2 clusterctl cluster status
+    for number in 3 4; do ssh root@192.0.2.2 clusterctl scheduler add "192.0.2.$number:7001"; done
+    sed -i 's/:7000/:7001/' "$DRAY_CONFIG"
+    eventually clusterctl cluster status
+    clusterctl migrate redis-0 --to c
+
+    # "Start a new cluster" leaves the old one's tasks running.
+    for number in 2 3 4; do ssh "root@192.0.2.$number" 'systemctl stop dray-scheduler && rm -r /var/lib/dray-scheduler/*'; done
+    ssh root@192.0.2.2 systemctl restart dray-scheduler
+    clusterctl() { ssh root@192.0.2.2 clusterctl "$@"; }
+    eventually clusterctl cluster bootstrap --force
+    eventually refused 'rejected by the schedulers' clusterctl cluster status
+    stop_client
+
+    ssh root@192.0.2.3 "$(commands_of recovery.md 'Move a node to another cluster')"
+    eventually shows '^c +Ready' get nodes
 }
 
 # Neither a stopped agent, nor a wiped disk, nor a clone makes `node add` or `node remove` lose a volume or copy a task.

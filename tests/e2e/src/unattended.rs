@@ -48,6 +48,9 @@ pub struct Damage {
     /// For how many seconds of an outage the status was healthy, at most.
     #[serde(skip)]
     unnoticed: f64,
+    /// The Unix time at which the fault began.
+    #[serde(skip)]
+    injected_at: f64,
 }
 
 /// Starts the balancer, the ingress, a web application, and a Redis that fails over to its replica.
@@ -89,12 +92,14 @@ pub fn endure(cluster: &Cluster, fault: MachineFault, node: &str) -> Result<Dama
     let volumes_before = cluster.volumes()?.len();
     let mut healthy_at = sample_status(cluster, Duration::from_secs(12));
 
+    let injected_at = now_us() as f64 / 1e6;
     fault.inject(cluster, node)?;
     healthy_at.extend(sample_status(cluster, fault.duration()));
     fault.undo(cluster, node)?;
     wait::until_ok("the cluster to recover", RECOVERY_TIMEOUT, || check_status(cluster))?;
 
     let mut damage: Damage = serde_json::from_str(&clients.finish()?)?;
+    damage.injected_at = injected_at;
     for &[start, end] in damage.database.iter().chain(&damage.https) {
         let during = healthy_at.iter().filter(|at| (start..end).contains(at));
         damage.unnoticed = damage.unnoticed.max(during.count() as f64 * SAMPLE_INTERVAL.as_secs_f64());
@@ -188,6 +193,11 @@ impl fmt::Display for Damage {
         write!(
             f,
             "database down {database:.0} s, HTTPS {https:.0} s, unnoticed {unnoticed:.0} s, {lost} of {writes} writes lost"
-        )
+        )?;
+
+        for [start, end] in &self.https {
+            write!(f, "; HTTPS {:.0}..{:.0}", start - self.injected_at, end - self.injected_at)?;
+        }
+        Ok(())
     }
 }

@@ -60,7 +60,10 @@ fn unfinished_operation(state: &State) -> Option<String> {
 
 fn stuck_task(world: &World, state: &State, task: &Task) -> Option<String> {
     let id = &task.id;
-    let workload = state.workload(&id.workload).filter(|_| task.suspended.is_none())?;
+    if task.suspended.is_some() {
+        return None;
+    }
+    let workload = state.workload(&id.workload)?;
     let free_node = state.nodes().values().find(|node| fits(state, task, &workload.spec, node));
 
     if state.is_waiting(task) {

@@ -507,7 +507,7 @@ impl Node {
         let engines =
             (!self.id.is_multiple_of(4)).then_some(TrackingEngine::WriteProtect).into_iter().collect();
         // One in three isn't on the network of the floating IPs.
-        let lan = "10.78.0.1/16".parse().ok().filter(|_| self.id % 3 != 2);
+        let lan = if self.id % 3 == 2 { None } else { "10.78.0.1/16".parse().ok() };
         NodeInfo {
             boot_id: format!("boot-{}", self.boot),
             labels: Labels::from([("zone".into(), (self.id % 2).to_string())]),

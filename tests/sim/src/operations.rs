@@ -160,7 +160,8 @@ fn drive_maintenance(world: &mut World) -> Option<MaintenanceAction> {
     let node = world.nodes.get_mut(&number_of(running.current()?)?)?;
 
     let mut seen = Observation { healthy: state.members().voters().collect(), ..Observation::default() };
-    match maintenance::question(&state, running, &seen).filter(|_| node.up) {
+    let question = if node.up { maintenance::question(&state, running, &seen) } else { None };
+    match question {
         Some(AgentQuestion::Connections) => seen.answer = Some(AgentAnswer::Done),
         Some(AgentQuestion::Run(_)) if node.about().boot_id == running.boot_id => {
             node.is_broken = world.has_bad_upgrade;

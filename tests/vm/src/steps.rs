@@ -7,6 +7,7 @@ pub mod kernel;
 pub mod power;
 pub mod reach;
 pub mod reboot;
+pub mod units;
 pub mod upgrade;
 
 use crate::cluster::{LONG_TIMEOUT, SHORT_TIMEOUT, VmCluster};
@@ -40,7 +41,7 @@ pub struct TestStep {
 
 /// The steps of the cluster tier, including an upgrade to a simulated next release. Machine 3 is the one that
 /// loses power; the first time, it reboots into the newer kernel.
-pub const STEPS: [TestStep; 15] = [
+pub const STEPS: [TestStep; 16] = [
     TestStep { name: kernel::ENVIRONMENT_STEP, run: kernel::check_environment },
     TestStep { name: "three commands create a cluster from the packages", run: installs },
     TestStep { name: "an image is imported and Redis runs", run: starts_redis },
@@ -54,6 +55,10 @@ pub const STEPS: [TestStep; 15] = [
         run: identity::files_keep_their_numbers,
     },
     TestStep { name: "a container survives an agent restart", run: agent_restarts },
+    TestStep {
+        name: "the units check a reload, and allow a scheduled backup",
+        run: units::reload_and_back_up,
+    },
     TestStep { name: "a drained node is empty", run: drains },
     TestStep { name: "the target loses power during a migration", run: power::target_loses_power },
     TestStep {

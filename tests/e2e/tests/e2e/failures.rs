@@ -1,11 +1,13 @@
 //! Failures of agents, links, disks and the host's configuration, with the default timing.
 
+use std::process::Stdio;
 use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::disks::FullDisk;
 use dray_e2e::cluster::faults::Partition;
-use dray_e2e::cluster::{Cluster, with_cluster, with_machines};
+use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster, with_disks, with_machines};
 use dray_e2e::manifest::shell;
 use dray_e2e::unattended::{ACCEPT_PACKETS, drop_packets};
 use dray_e2e::{process, shop, wait};
@@ -80,6 +82,69 @@ fn broken_overlay_is_named_and_left() -> Result<()> {
 }
 
 #[test]
+fn cloned_disk_is_refused_and_deleted_replica_is_replaced() -> Result<()> {
+    with_cluster("other-disk", TWO_NODES, |cluster| {
+        let other = other_than(cluster, &start(cluster, &with_replica(&app(1)))?)?;
+        let disk = cluster.data_dir(&other)?;
+        cluster.wait_for_output(&["get", "events"], "is complete")?;
+
+        cluster.kill(&other)?;
+        std::fs::write(disk.join("system-uuid"), r#""original""#)?;
+        cluster.ctl(&["local", "start", &other])?;
+        let advice =
+            wait::until("a refusal", WAIT_TIMEOUT, || Ok(named_command(&cluster.log(&other)?).ok()))?;
+        cluster.sh(&other, &advice)?;
+        wait::until_ok("the agent to start", WAIT_TIMEOUT, || cluster.up())?;
+
+        // The replica of an unused volume gets no further snapshot.
+        cluster.ctl(&["scale", "app", "--replicas", "0", "--wait"])?;
+        cluster.wait_for_output(&["get", "volumes"], "in sync")?;
+        let image = format!("{}/volumes/*/image", disk.display());
+        cluster.sh(&other, &format!("rm {image}"))?;
+        cluster.wait_for_output(&["get", "events"], "ReplicaMissing")?;
+        cluster.wait_for_output(&["get", "volumes"], "in sync")?;
+        cluster.sh(&other, &format!("test -e {image}")).map(drop)
+    })
+}
+
+#[test]
+fn restart_remounts_a_volume_after_a_full_disk() -> Result<()> {
+    with_disks("remount", ClusterSize { schedulers: 1, nodes: 1 }, 128, |cluster| {
+        let manifest = with_replica(&app(1)).replace(", replicas: 2", "");
+        let node = start(cluster, &manifest)?;
+        let write = "head -c 2000000 /dev/urandom >/data/file && mkdir /data/$$ && sync /data/file /data";
+        let write = || cluster.ctl(&["exec", TASK, "--", "sh", "-c", write]).map(drop);
+
+        let full = FullDisk::of(&cluster.data_dir(&node)?)?;
+        wait::until("the volume to turn read-only", WAIT_TIMEOUT, || {
+            Ok(format!("{:?}", write()).contains("Read-only").then_some(()))
+        })?;
+        drop(full);
+        ensure!(write().is_err(), "the volume has recovered by itself");
+
+        process::kill_and_wait(pid(cluster)?)?;
+        wait::until_ok("the volume to be writable", WAIT_TIMEOUT, write)
+    })
+}
+
+#[test]
+#[ignore = "waits for a minute of failing probes"]
+fn campaign_task_that_cannot_migrate_leaves_with_its_volume() -> Result<()> {
+    with_cluster("evicted", THREE_NODES, |cluster| {
+        let manifest = with_replica(&app(1)).replace("timeout: 20s", "mode: never");
+        let node = start(cluster, &(manifest + SHORT_LEASE))?;
+
+        cluster.sh(&node, &drop_packets("forward", ""))?;
+        sleep(Duration::from_secs(50));
+        cluster.ctl(&["exec", TASK, "--", "touch", "/data/last"])?;
+        wait_until_gone_from(cluster, &node)?;
+
+        cluster.ctl(&["exec", TASK, "--", "test", "-e", "/data/last"])?;
+        cluster.sh(&node, ACCEPT_PACKETS).map(drop)
+    })
+}
+
+#[test]
 #[ignore = "waits for a node to be lost"]
 fn campaign_only_task_outlasts_two_minutes_without_its_agent() -> Result<()> {
     with_cluster("long-lease", THREE_NODES, |cluster| {
@@ -104,6 +169,34 @@ fn campaign_node_that_reaches_only_followers_is_not_lost() -> Result<()> {
         sleep(Duration::from_secs(30));
 
         ensure!(!cluster.ctl(&["get", "events"])?.contains("Lost"), "the node was lost");
+        wait_until_healthy(cluster)
+    })
+}
+
+/// Such a scheduler would keep the nodes that it serves on the tasks' old locations.
+#[test]
+#[ignore = "waits for streams to go stale"]
+fn campaign_scheduler_that_only_hears_the_leader_ends_its_streams() -> Result<()> {
+    with_machines("one-way", |cluster| {
+        let node = other_than(cluster, &cluster.leader()?.replace("scheduler", "node"))?;
+        let socket = cluster.layout().socket(cluster.member(&node.replace("node", "scheduler"))?);
+        let get = |path| {
+            cluster.sh(
+                &node,
+                &format!("curl -sS --max-time 40 --unix-socket {} http://x/{path}", socket.display()),
+            )
+        };
+
+        let watched = std::thread::scope(|scope| {
+            let watch = scope.spawn(|| get("v1/nodes:watch"));
+            sleep(Duration::from_secs(3));
+            cluster.set_partitioned(&node, true)?;
+            watch.join().ok().context("the watch has panicked")?
+        })?;
+        ensure!(watched.contains("node-1") && watched.contains("NO_LEADER"), "{watched}");
+        ensure!(get("readyz")?.contains("no leader"), "the scheduler is ready");
+
+        cluster.set_partitioned(&node, false)?;
         wait_until_healthy(cluster)
     })
 }
@@ -155,6 +248,7 @@ fn campaign_reboot_stops_tasks_that_cannot_leave() -> Result<()> {
         let home = cluster.wait_running("fixed-0")?.node;
 
         cluster.wait_for_output(&["cluster", "reboot"], "--allow-stop")?;
+        cluster.wait_for_output(&["cluster", "reboot", "--allow-stop", "--dry-run"], ", fixed-0")?;
         cluster.ctl(&["cluster", "reboot", "--allow-stop", "--timeout", "4m"])?;
         ensure!(cluster.tasks()?.iter().all(|task| task.ready), "{:?}", cluster.tasks()?);
         ensure!(cluster.task("fixed-0")?.node == home, "the volume has moved");
@@ -209,6 +303,38 @@ fn campaign_tasks_leave_a_deleted_bridge() -> Result<()> {
         cluster.ctl(&["local", "start", &node])?;
         wait_until_gone_from(cluster, &node)?;
         wait_until_healthy(cluster)
+    })
+}
+
+#[test]
+#[ignore = "disturbs other users of loop devices"]
+fn campaign_foreign_loop_device_on_dead_storage_blocks_no_volume() -> Result<()> {
+    const ATTACH: &str = "truncate -s 300M dead.img && mkfs.xfs -q dead.img && mkdir dead && mount -o loop dead.img dead \
+        && truncate -s 1M dead/file && losetup --find --show dead/file && xfs_io -x -c shutdown dead && umount --lazy dead";
+
+    with_cluster("dead-loop", TWO_NODES, |cluster| {
+        let device = cluster.sh("client", &format!("cd {} && {ATTACH}", cluster.dir().display()))?;
+        let started = start(cluster, &with_replica(&app(1)));
+
+        let detach = "import fcntl; fcntl.ioctl(0, 0x4C01)";
+        cluster.sh("client", &format!("python3 -c '{detach}' <{device}"))?;
+        cluster.sh("client", &format!("rm -r {}/dead*", cluster.dir().display()))?;
+        started.map(drop)
+    })
+}
+
+#[test]
+fn interrupted_upload_is_not_repeated_without_its_data() -> Result<()> {
+    with_cluster("upload-cut", ClusterSize { schedulers: 1, nodes: 1 }, |cluster| {
+        let mut import = cluster.command(&["volume", "import", "db-0/data"])?;
+        let mut import = import.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+        cluster.wait_for_output(&["audit"], "ImportVolume")?;
+
+        cluster.kill("scheduler-1")?;
+        drop(import.stdin.take());
+        let error = String::from_utf8(import.wait_with_output()?.stderr)?;
+        ensure!(error.contains("run the command again"), "{error}");
+        cluster.up()
     })
 }
 

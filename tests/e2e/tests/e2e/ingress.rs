@@ -356,3 +356,25 @@ fn campaign_ingress_outlasts_its_agent_and_keeps_its_settings() -> Result<()> {
         cluster.wait_for_output(&request, "shop /").map(drop)
     })
 }
+
+#[test]
+#[ignore = "starts another ingress"]
+fn campaign_session_affinity_keeps_a_client_on_one_task() -> Result<()> {
+    with_cluster("sticky", TWO_NODES, |cluster| {
+        cluster.enable_ingress(&[])?;
+        let command = ["caddy", "respond", "--listen", ":9000", "{system.hostname} "];
+        let spec = json!({
+            "replicas": 3,
+            "sessionAffinity": "clientIP",
+            "ingress": [{ "host": "sticky.test", "port": 9000, "tls": "none" }],
+            "template": { "containers": [{ "image": "caddy:2", "command": command, "readinessProbe": { "tcp": { "port": 9000 } } }] },
+        });
+        let sticky = json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": "sticky" }, "spec": spec });
+        cluster.ctl_with_stdin(&["apply", "--wait", "-f", "-"], sticky.to_string().as_bytes())?;
+        cluster.wait_for_host("sticky.test")?;
+
+        let answers = curl(cluster, &["http://sticky.test/[1-30]"])?;
+        ensure!((0..3).any(|slot| answers.matches(&format!("sticky-{slot}")).count() == 30), "{answers}");
+        Ok(())
+    })
+}

@@ -24,6 +24,12 @@ fn campaign_runbooks_keep_a_client_connected() -> Result<()> {
 }
 
 #[test]
+#[ignore = "takes two minutes; run by `make campaigns`"]
+fn campaign_schedulers_move_under_a_client() -> Result<()> {
+    run("moves")
+}
+
+#[test]
 fn accidents_lose_no_volume() -> Result<()> {
     run("accidents")
 }

@@ -35,6 +35,9 @@ struct Arguments {
     /// Instead, leave three machines alone for this long, under faults of power, disks, links, agents and firewalls
     #[arg(long, value_name = "MINUTES")]
     unattended: Option<u64>,
+    /// The faults of --unattended (default: all)
+    #[arg(long, value_delimiter = ',', requires = "unattended")]
+    faults: Vec<MachineFault>,
 }
 
 fn main() -> ExitCode {
@@ -52,7 +55,9 @@ fn run(arguments: &Arguments) -> Result<()> {
     let name: &str = format!("soak-{}", arguments.first).leak();
     interrupt::teardown_on_signal(name)?;
     if let Some(minutes) = arguments.unattended {
-        return run_unattended(name, arguments.first, Duration::from_secs(60 * minutes));
+        let faults =
+            if arguments.faults.is_empty() { MachineFault::value_variants() } else { &arguments.faults };
+        return run_unattended(name, arguments.first, faults, Duration::from_secs(60 * minutes));
     }
 
     let keep = arguments.keep.clone().unwrap_or_else(|| repository().join("target/soak"));
@@ -82,13 +87,13 @@ fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Injects every kind of fault in each round, in an order and on machines that the seed decides.
-fn run_unattended(name: &str, seed: u64, duration: Duration) -> Result<()> {
+/// Injects every given kind of fault in each round, in an order and on machines that the seed decides.
+fn run_unattended(name: &str, seed: u64, faults: &[MachineFault], duration: Duration) -> Result<()> {
     with_machines(name, |cluster| {
         unattended::deploy(cluster)?;
 
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-        let mut faults = MachineFault::value_variants().to_vec();
+        let mut faults = faults.to_vec();
         let end = Instant::now() + duration;
         while Instant::now() < end {
             faults.shuffle(&mut rng);
