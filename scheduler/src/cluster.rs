@@ -34,7 +34,7 @@ const LEADER_RETRY_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a read is retried once the leader has been missing for longer. Another scheduler may have one.
 const OUTAGE_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a scheduler checks that it is up to date, unless reads do so.
-const FRESHNESS_INTERVAL: Duration = Duration::from_secs(1);
+pub const FRESHNESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long streams go on without such a check. Longer than an election.
 pub const STALENESS_MAX: Duration = Duration::from_secs(5);
 /// Timeout for a single request to the Raft leader.

@@ -1,6 +1,6 @@
 //! Whether this scheduler can serve the API, as the gRPC health service and `/readyz` report it.
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, FRESHNESS_INTERVAL};
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
@@ -41,10 +41,11 @@ pub async fn report(cluster: Cluster, reporter: HealthReporter) {
         if reported.replace(now) != Some(now) {
             reporter.set_service_status("", now).await;
         }
-        // Cancel safe: both arms only wait. The senders live as long as `cluster`.
+        // Cancel safe: all arms only wait. The senders live as long as `cluster`.
         let _ = tokio::select! {
             changed = status.changed() => changed,
             changed = applied.changed() => changed,
+            () = tokio::time::sleep(FRESHNESS_INTERVAL) => Ok(()),
         };
     }
 }
