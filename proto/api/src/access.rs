@@ -132,7 +132,9 @@ mod tests {
         for route in crate::route::routes(&POOL) {
             let is_write = route.verb != "GET" || route.call.is_client_streaming();
             let role = find(route.call.name()).and_then(|(_, right)| right.role());
-            assert!(!is_write || role >= Some(Operator), "{}", route.call.name());
+            // An admin has allowed this for the caller's own token.
+            let is_renewal = route.call.name() == "RenewToken";
+            assert!(!is_write || is_renewal || role >= Some(Operator), "{}", route.call.name());
         }
     }
 }
