@@ -22,6 +22,7 @@ use crate::transfers::{self, ProgressTracker};
 use crate::vault::Vault;
 use crate::{health, membership, notifier, state_backup, trust, upgrade};
 use anyhow::{Context, Result, anyhow};
+use dray_proto::tls::Credentials;
 use scheduler_core::{Replica, replica};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -70,12 +71,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
         sessions: sessions.clone(),
         transfers: transfers.clone(),
         endpoints: endpoints.clone(),
-        metrics: Exporter {
-            cluster: cluster.clone(),
-            credentials: credentials.clone(),
-            backups: config.state_backup.clone(),
-        }
-        .router(),
+        metrics: exporter(&cluster, &credentials, &config).router(),
         credentials,
         audit,
         health: HealthReporter::new(),
@@ -120,6 +116,14 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     let _ = timeout(SHUTDOWN_GRACE, futures::future::join(tcp, unix)).await;
     background.abort_all();
     ended
+}
+
+fn exporter(cluster: &Cluster, credentials: &Credentials, config: &Config) -> Exporter {
+    Exporter {
+        cluster: cluster.clone(),
+        credentials: credentials.clone(),
+        backups: config.state_backup.clone(),
+    }
 }
 
 /// Starts the Raft replica, and waits until it has replayed the committed part of its log.
