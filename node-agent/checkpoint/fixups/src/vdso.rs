@@ -75,7 +75,6 @@ fn handler_returns_of(pid: i32, budget_bytes: &mut u64) -> io::Result<BTreeSet<u
     let mut handlers = leader.handler_flags()?;
     handlers.retain(|signal, _| !FAULTS.contains(signal));
     let all_use_signal_stack = handlers.values().all(|flags| flags & libc::SA_ONSTACK != 0);
-    let all_block_their_signal = handlers.values().all(|flags| flags & libc::SA_NODEFER == 0);
 
     let vdso = leader.vdso()?;
     let mappings = mappings(pid)?;
@@ -84,10 +83,10 @@ fn handler_returns_of(pid: i32, budget_bytes: &mut u64) -> io::Result<BTreeSet<u
     let mut addresses = BTreeSet::new();
     for thread in KernelThread::all_of(pid)? {
         let pointer = thread.register("sp")?;
-        let blocked = thread.blocked_signals()?;
         let signal_stack = thread.signal_stack()?;
         let is_off_signal_stack = !signal_stack.is_empty() && !signal_stack.contains(&pointer);
-        if (all_use_signal_stack && is_off_signal_stack) || (all_block_their_signal && blocked == 0) {
+        // Spares the search of Go's heap, which has its stacks.
+        if all_use_signal_stack && is_off_signal_stack {
             continue;
         }
 
@@ -98,7 +97,6 @@ fn handler_returns_of(pid: i32, budget_bytes: &mut u64) -> io::Result<BTreeSet<u
             found.extend(search_within(budget_bytes, &memory, interrupted)?);
         }
 
-        found.retain(|frame| !all_block_their_signal || frame.is_still_masked(blocked));
         addresses.extend(
             found.iter().map(|frame| frame.instruction_pointer).filter(|address| vdso.contains(address)),
         );
