@@ -85,7 +85,7 @@ fn handler_returns_of(pid: i32, budget_bytes: &mut u64) -> io::Result<BTreeSet<u
         let pointer = thread.register("sp")?;
         let signal_stack = thread.signal_stack()?;
         let is_off_signal_stack = !signal_stack.is_empty() && !signal_stack.contains(&pointer);
-        // Spares the search of Go's heap, which has its stacks.
+        // Avoids a search of Go's heap, which has its stacks.
         if all_use_signal_stack && is_off_signal_stack {
             continue;
         }
