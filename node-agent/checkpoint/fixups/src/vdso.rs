@@ -29,9 +29,7 @@ const RUN_DURATION: Duration = Duration::from_micros(20);
 
 /// How much of a stack is searched while the dump waits. Most handlers fit into `SIGSTKSZ`.
 const QUICK_SEARCH_BYTES: u64 = 8 << 10;
-/// How much is searched of a coroutine's stack, whose end may be anywhere in the heap.
-const UNKNOWN_STACK_BYTES_MAX: u64 = 1 << 20;
-/// How much is searched of any other stack: the default of `RLIMIT_STACK`.
+/// How much is searched of a stack: the default of `RLIMIT_STACK`.
 const STACK_BYTES_MAX: u64 = 8 << 20;
 /// How much is searched in all, which takes a few seconds. Threads can point to the same memory.
 const SEARCH_BYTES_MAX: u64 = 4 << 30;
@@ -91,29 +89,27 @@ fn handler_returns_of(pid: i32, budget_bytes: &mut u64) -> io::Result<BTreeSet<u
         }
 
         let tops = thread.stack_tops()?;
-        let mut found = search_within(budget_bytes, &memory, used_stack(pointer, tops, &mappings))?;
-        if let Some(first) = found.iter().rfind(|frame| frame.switches_stack) {
-            let interrupted = used_stack(first.stack_pointer, tops, &mappings);
-            found.extend(search_within(budget_bytes, &memory, interrupted)?);
-        }
+        let mut stack = used_stack(pointer, tops, &mappings);
+        // A handler on the signal stack may have interrupted another on the ordinary stack.
+        for _ in 0..2 {
+            let bytes = stack.end - stack.start;
+            if bytes > STACK_BYTES_MAX.min(*budget_bytes) {
+                // What isn't searched may hold a frame.
+                addresses.extend(vdso.clone().next());
+                break;
+            }
+            *budget_bytes -= bytes;
 
-        addresses.extend(
-            found.iter().map(|frame| frame.instruction_pointer).filter(|address| vdso.contains(address)),
-        );
+            let found = frames::search(&memory, stack)?;
+            addresses.extend(
+                found.iter().map(|frame| frame.instruction_pointer).filter(|address| vdso.contains(address)),
+            );
+            let Some(first) = found.iter().rfind(|frame| frame.switches_stack) else { break };
+            stack = used_stack(first.stack_pointer, tops, &mappings);
+        }
     }
 
     Ok(addresses)
-}
-
-fn search_within(
-    budget_bytes: &mut u64,
-    memory: &File,
-    stack: Range<u64>,
-) -> io::Result<Vec<frames::SignalFrame>> {
-    let left = budget_bytes.checked_sub(stack.end - stack.start);
-    *budget_bytes = left.ok_or_else(|| io::Error::other("the threads' stacks are too large"))?;
-
-    frames::search(memory, stack)
 }
 
 fn mappings(pid: i32) -> io::Result<Vec<Range<u64>>> {
@@ -131,10 +127,9 @@ fn used_stack(pointer: u64, tops: [u64; 3], mappings: &[Range<u64>]) -> Range<u6
         return 0..0;
     };
 
-    match tops.into_iter().filter(|top| (pointer..=mapping.end).contains(top)).min() {
-        Some(top) => pointer..top.min(pointer + STACK_BYTES_MAX),
-        None => pointer..mapping.end.min(pointer + UNKNOWN_STACK_BYTES_MAX),
-    }
+    // A coroutine's stack may end anywhere in its mapping.
+    let top = tops.into_iter().filter(|top| (pointer..=mapping.end).contains(top)).min();
+    pointer..top.unwrap_or(mapping.end)
 }
 
 /// Finds the threads of a frozen process that are inside the vDSO.

@@ -109,7 +109,9 @@ fn no_thread_resumes_inside_another_vdso() -> Result<()> {
         wait_for_step(cluster, "stopped")?;
         expect_rollback(cluster, "was frozen inside a vDSO")?;
 
-        for step in ["in handler", "stopped in handler", "deep in a coroutine", "nested"] {
+        for step in
+            ["in handler", "stopped in handler", "deep in a coroutine", "nested", "too much to search"]
+        {
             resume(cluster)?;
             wait_for_step(cluster, step)?;
             expect_rollback(cluster, "may return into a vDSO")?;

@@ -10,7 +10,7 @@ def spin_on_clock():
         time.monotonic()
 
 
-def spin_in_coroutine():
+def spin_in_coroutine(spare_bytes=0):
     """The handler of SIGUSR1 blocks no signal, and uses much stack. SIGALRM's has another stack."""
     callback = ctypes.CFUNCTYPE(None)
 
@@ -18,14 +18,14 @@ def spin_in_coroutine():
         callback(lambda: descend(depth - 1))() if depth else libc.pause()
 
     handler, main = callback(lambda: descend(100)), callback(spin_on_clock)
-    stack, signal_stack, context = (ctypes.create_string_buffer(size) for size in (1 << 20, 1 << 16, 4096))
+    stack, signal_stack, context = (ctypes.create_string_buffer(size) for size in ((1 << 20) + spare_bytes, 1 << 16, 4096))
     libc.sysv_signal(signal.SIGUSR1, handler)
     libc.sigaltstack(struct.pack("3Q", ctypes.addressof(signal_stack), 0, len(signal_stack)), None)
     on_stack = struct.pack("Q128xQ8x", ctypes.cast(libc.pause, ctypes.c_void_p).value, 0x8000000)
     libc.sigaction(signal.SIGALRM, on_stack, None)
 
     libc.getcontext(context)
-    struct.pack_into("3Q", context, 16, ctypes.addressof(stack), 0, len(stack))
+    struct.pack_into("3Q", context, 16, ctypes.addressof(stack), 0, 1 << 20)
     libc.makecontext(context, main, 0)
     libc.setcontext(context)
 
@@ -69,6 +69,14 @@ pause("deep in a coroutine")
 
 os.kill(coroutine, signal.SIGALRM)
 pause("nested")
+
+os.kill(coroutine, signal.SIGKILL)
+os.waitpid(coroutine, 0)
+
+coroutine = os.fork() or spin_in_coroutine(spare_bytes=16 << 20)
+stop_inside_vdso(coroutine)
+os.kill(coroutine, signal.SIGCONT)
+pause("too much to search")
 
 os.kill(coroutine, signal.SIGKILL)
 os.waitpid(coroutine, 0)
