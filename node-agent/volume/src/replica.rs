@@ -139,7 +139,7 @@ impl LocalReplica {
         let prepared = group.iter_mut().try_for_each(|replica| replica.prepare(&record));
         let decided = prepared.and_then(|()| Ok(write_commit_record(&record)?));
         // Recovery rolls forward if the record exists, and back if it doesn't.
-        let recovered: Vec<_> = group.iter_mut().map(Self::recover).collect();
+        let recovered: Vec<_> = group.iter_mut().map(Self::finish_commit).collect();
         let recovered: Result<(), VolumeReplicaError> = recovered.into_iter().collect();
         if decided.is_err() || recovered.is_err() {
             group.iter_mut().for_each(|replica| (replica.next_round, replica.arriving) = (None, None));
@@ -180,11 +180,14 @@ impl LocalReplica {
         let incomplete = || ApplyError::Incomplete { image: self.files.image.clone() };
         let mut arriving = self.arriving.take().ok_or_else(incomplete)?;
         arriving.finish()?;
-        if self.has_snapshot {
-            // If somebody has deleted the image, the changed blocks alone must not take its place.
-            open(&self.files.image)?;
-        }
-        Ok(self.files.prepare(arriving.received(), record)?)
+        Ok(self.files.prepare(self.has_snapshot.then(|| arriving.received()), record)?)
+    }
+
+    /// Fails if the image is gone, since the sender would go on sending only changes.
+    fn finish_commit(&mut self) -> Result<(), VolumeReplicaError> {
+        self.recover()?;
+        open(&self.files.image)?;
+        Ok(())
     }
 
     fn recover(&mut self) -> Result<(), VolumeReplicaError> {

@@ -75,7 +75,8 @@ impl ReplicaFiles {
     /// replica has a disk image.
     pub(crate) fn recover(&self) -> Result<bool, VolumeIoError> {
         if exists(&self.decision)? && exists(&self.arriving)? {
-            rename(&self.arriving, if exists(&self.image)? { &self.arrived } else { &self.image })?;
+            // Changed blocks alone must not take the place of an image that somebody has deleted.
+            rename(&self.arriving, if exists(&self.blocks)? { &self.arrived } else { &self.image })?;
         }
         if self.decision.is_symlink() {
             // Remove the symlink durably, so that it can't commit the next staged snapshot.
@@ -91,17 +92,24 @@ impl ReplicaFiles {
         exists(&self.image)
     }
 
-    /// First phase of the two-phase commit of a staged volume snapshot, which must be synced and consist of
-    /// `blocks`. The snapshot is committed as soon as the file `record` exists. The contents of the replica's
-    /// disk image are not changed.
-    pub(crate) fn prepare(&self, blocks: &BlockSet, record: &Path) -> Result<(), VolumeIoError> {
-        if exists(&self.image)? {
+    /// First phase of the two-phase commit of a staged volume snapshot, which must be synced. It consists of
+    /// `changed_blocks`, or is the first one. The snapshot is committed as soon as the file `record` exists. The
+    /// contents of the replica's disk image are not changed.
+    pub(crate) fn prepare(
+        &self,
+        changed_blocks: Option<&BlockSet>,
+        record: &Path,
+    ) -> Result<(), VolumeIoError> {
+        if let Some(blocks) = changed_blocks {
             self.reserve(blocks)?;
             fs::write(&self.blocks, blocks.to_bytes()).map_err(failed("write", &self.blocks))?;
             File::open(&self.blocks)
                 .and_then(|file| file.sync_all())
                 .map_err(failed("sync", &self.blocks))?;
+        } else {
+            remove(&self.blocks)?;
         }
+
         symlink(record, &self.decision).map_err(failed("create", &self.decision))?;
         sync_parent(&self.decision)
     }
@@ -263,7 +271,7 @@ mod tests {
         target.apply(&second[..]).unwrap();
         target.finish().unwrap();
         let record = files.new_commit_record_path().unwrap();
-        let prepare = || files.prepare(target.received(), &record).unwrap();
+        let prepare = || files.prepare(Some(target.received()), &record).unwrap();
         let decide = || {
             prepare();
             write_commit_record(&record).unwrap();
@@ -306,6 +314,27 @@ mod tests {
         for crash in (0..=3).map(CrashPoint::Committed).chain([CrashPoint::Decided, CrashPoint::Written]) {
             assert!(image_after_crash(crash) == second, "{crash:?}");
         }
+    }
+
+    #[test]
+    fn changes_do_not_replace_an_image_that_is_deleted_during_the_commit() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = ReplicaFiles::lock(dir.path()).unwrap().unwrap();
+        let decide = |changed_blocks| {
+            let record = files.new_commit_record_path().unwrap();
+            fs::write(&files.arriving, [1; 4096]).unwrap();
+            files.prepare(changed_blocks, &record).unwrap();
+            write_commit_record(&record).unwrap();
+        };
+        fs::write(&files.image, [2; 4096]).unwrap();
+
+        let blocks = BlockSet::from_bytes(&[]);
+        decide(Some(&blocks));
+        fs::remove_file(&files.image).unwrap();
+        assert!(!files.recover().unwrap());
+
+        decide(None);
+        assert!(files.recover().unwrap());
     }
 
     #[test]
