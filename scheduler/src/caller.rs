@@ -16,7 +16,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::time::Instant;
 use tonic::{Code, Status};
 
 /// Interval at which an open call checks that its user still has access.
@@ -129,16 +128,15 @@ impl Caller {
 
     /// Waits until the call must end, and returns why.
     pub async fn revoked(self: Arc<Caller>) -> Status {
-        let started = Instant::now();
+        let mut stale = std::pin::pin!(self.cluster.clone().until_stale(LEADERLESS_MAX));
         loop {
-            tokio::time::sleep(RECHECK_INTERVAL).await;
+            // Both arms only wait.
+            tokio::select! {
+                () = &mut stale, if self.claim.credential != Credential::Socket => return self.cluster.not_leader(),
+                () = tokio::time::sleep(RECHECK_INTERVAL) => {}
+            }
             if let Err(status) = self.recheck() {
                 return status;
-            }
-
-            let uninformed = self.cluster.current_at().max(started).elapsed();
-            if uninformed >= LEADERLESS_MAX && self.claim.credential != Credential::Socket {
-                return self.cluster.not_leader();
             }
         }
     }
@@ -148,7 +146,7 @@ impl Caller {
     /// # Errors
     /// Fails if the entry can't be written, except for admins, who must be able to repair the cluster.
     pub async fn audit(&self, objects: &[String], detail: &str) -> Result<(), Status> {
-        if !self.needs_audit() || self.is_audited.swap(true, Ordering::Relaxed) {
+        if !self.claim.right.is_audited() || self.is_audited.swap(true, Ordering::Relaxed) {
             return Ok(());
         }
         let (listed, rest) = objects.split_at(objects.len().min(AUDIT_OBJECTS_MAX));
@@ -164,7 +162,7 @@ impl Caller {
     /// Writes an audit entry about the error with which the call has ended, if that is of interest.
     pub async fn audit_failure(&self, status: &Status) {
         let is_denial = matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated);
-        if is_denial || self.needs_audit() {
+        if is_denial || self.claim.right.is_audited() {
             let error = Reason::of(status)
                 .map_or_else(|| format!("{:?}", status.code()), |known| known.name().into());
             // Other messages may quote the request, and so a secret.
@@ -173,10 +171,6 @@ impl Caller {
                 tracing::warn!(call = self.claim.call, code = ?status.code(), "{}", full.message());
             }
         }
-    }
-
-    fn needs_audit(&self) -> bool {
-        self.claim.right.role() >= Some(Role::Operator) || self.claim.call == "RenewToken"
     }
 
     async fn append(&self, mut entry: Entry) -> Result<(), Status> {

@@ -390,7 +390,7 @@ impl Cluster {
 
     /// When this scheduler last passed a read barrier. To know a leader isn't enough: behind a one-way
     /// partition, a follower gets heartbeats but no entries.
-    pub fn current_at(&self) -> Instant {
+    fn current_at(&self) -> Instant {
         *self.current_at.lock()
     }
 

@@ -11,6 +11,8 @@ use std::sync::LazyLock;
 pub enum Right {
     /// Nothing but being a user.
     User,
+    /// Nothing but a token, which the call changes as far as an admin has allowed.
+    OwnToken,
     /// The role in any one namespace. For what all namespaces share, such as nodes and images.
     Shared(Role),
     /// The role in the namespace of each object that the call names. Lists omit the other namespaces.
@@ -24,7 +26,8 @@ pub const METRICS: Right = Right::Cluster(Metrics);
 
 /// Each right, and the calls that require it.
 const TABLE: &[(Right, &str)] = &[
-    (Right::User, "GetIdentity RenewToken"),
+    (Right::User, "GetIdentity"),
+    (Right::OwnToken, "RenewToken"),
     (Right::Shared(Metrics), "GetCluster GetBalancer GetNode ListNodes WatchNodes WaitNode ListNodeUsage"),
     (Right::Namespace(Metrics), "Stats ListTaskUsage GetUsageHistory"),
     (Right::Shared(Viewer), "GetImage ListImages WatchImages InspectImage"),
@@ -83,15 +86,20 @@ pub fn find(call: &str) -> Option<(&'static str, Right)> {
 impl Right {
     pub fn role(self) -> Option<Role> {
         match self {
-            Right::User => None,
+            Right::User | Right::OwnToken => None,
             Right::Shared(role) | Right::Namespace(role) | Right::Cluster(role) => Some(role),
         }
+    }
+
+    /// Whether calls with this right may change something or reveal a secret.
+    pub fn is_audited(self) -> bool {
+        self == Right::OwnToken || self.role() >= Some(Operator)
     }
 
     /// Whether a user has this right in a namespace. `None` asks for at least one namespace.
     pub fn is_held(self, user: &UserSpec, namespace: Option<&str>) -> bool {
         match (self, namespace) {
-            (Right::User, _) => true,
+            (Right::User | Right::OwnToken, _) => true,
             (Right::Shared(role), _) | (Right::Namespace(role), None) => {
                 user.roles.iter().any(|binding| binding.role >= role)
             }
@@ -104,7 +112,7 @@ impl Right {
 impl fmt::Display for Right {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Right::User => f.write_str("no role"),
+            Right::User | Right::OwnToken => f.write_str("no role"),
             Right::Shared(role) => write!(f, "the role {role} in any namespace"),
             Right::Namespace(role) => write!(f, "the role {role} in the object's namespace"),
             Right::Cluster(role) => write!(f, "the role {role} in the whole cluster"),
@@ -131,10 +139,8 @@ mod tests {
     fn only_operators_change_anything() {
         for route in crate::route::routes(&POOL) {
             let is_write = route.verb != "GET" || route.call.is_client_streaming();
-            let role = find(route.call.name()).and_then(|(_, right)| right.role());
-            // An admin has allowed this for the caller's own token.
-            let is_renewal = route.call.name() == "RenewToken";
-            assert!(!is_write || is_renewal || role >= Some(Operator), "{}", route.call.name());
+            let (_, right) = find(route.call.name()).unwrap();
+            assert!(!is_write || right.is_audited(), "{}", route.call.name());
         }
     }
 }

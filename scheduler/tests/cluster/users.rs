@@ -82,7 +82,7 @@ async fn every_call_requires_its_right_over_grpc_and_rest() {
         let channel = user_with(&lab, "ann", &Vec::from_iter(role.split_whitespace()), 1).await;
         for route in &routes {
             let is_allowed = match access::find(route.call.name()).unwrap().1 {
-                Right::User => true,
+                Right::User | Right::OwnToken => true,
                 Right::Shared(needed) | Right::Namespace(needed) => rank > needed as u8,
                 Right::Cluster(needed) => is_wide && rank > needed as u8,
             };

@@ -131,7 +131,10 @@ fn revoked_user_stops_following_logs() -> Result<()> {
         cluster.apply(&shell("counter", 1, COUNTER_SCRIPT))?;
         cluster.wait_running("counter-0")?;
         cluster.ctl(&["user", "add", "alice", "--role", "viewer"])?;
-        let token = cluster.ctl(&["token", "create", "alice"])?;
+        let token = cluster.ctl(&["token", "create", "alice", "--renewable"])?;
+        let renewal = cluster.command(&["token", "renew"])?.env("DRAY_TOKEN", token.trim()).output()?;
+        ensure!(renewal.status.success(), "{renewal:?}");
+
         let mut follow = cluster.command(&["logs", "-f", "counter-0", "--timeout", "60s"])?;
         let mut child = follow.env("DRAY_TOKEN", token.trim()).spawn()?;
         let mut lines = BufReader::new(child.stdout.take().context("no stdout")?).lines();
