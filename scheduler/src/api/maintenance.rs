@@ -53,8 +53,11 @@ impl MaintenanceService for Api {
         let check = move || {
             let blockers: Vec<_> =
                 nodes.iter().map(|name| blocker(&state, &spec, state.node(name)?, &seen)).collect();
-            let stopped: Vec<_> =
-                nodes.iter().map(|name| stopped_tasks(&state, &spec, name, &seen)).collect();
+            let stopped: Vec<_> = nodes
+                .iter()
+                .filter(|_| request.validate_only)
+                .map(|name| stopped_tasks(&state, &spec, name, &seen))
+                .collect();
             (blockers, stopped)
         };
         let (blockers, stopped) =
