@@ -38,7 +38,7 @@ erase_scheduler() {
 }
 
 erase_node() {
-    remove_entries "$node_data" 'ballast system-uuid checkpoints containers images maintenance members previous probe state volumes format'
+    remove_entries "$node_data" 'ballast hardware-ids checkpoints containers images maintenance members previous probe state volumes format'
     remove_entries /etc/dray 'node-agent.toml node'
 }
 

@@ -85,7 +85,7 @@ impl Machine {
     /// on a scheduler.
     pub(crate) async fn open(config: Config) -> Result<Machine> {
         format::ensure_supported(&config.data_dir)?;
-        hardware::ensure_same_machine(&config.data_dir)?;
+        hardware::ensure_same_machine(&config.data_dir, "/sys".as_ref())?;
         let dir = |name: &str| config.data_dir.join(name);
         let run_dir = config.run_dir.join("containers");
         searchable_dir(&config.run_dir)?;

@@ -1,33 +1,98 @@
 //! Ties the data directory to its machine. To the schedulers, a clone would look like a reboot of
 //! the original, and get the tasks that the original may still be running.
 
-use std::io::ErrorKind;
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use anyhow::{Result, ensure};
 
 use crate::files::{PathContext as _, read_json, write_json_durably};
 
-/// Hypervisors give a clone a new UUID, and keep it when they migrate a machine (SMBIOS, 7.2.1).
-const SYSTEM_UUID: &str = "/sys/class/dmi/id/product_uuid";
+/// `NET_ADDR_PERM` (Linux: Documentation/ABI/testing/sysfs-class-net).
+const PERMANENT_ADDRESS: &str = "0";
 
 /// Refuses a data directory that another machine has used.
-pub(super) fn ensure_same_machine(data_dir: &Path) -> Result<()> {
-    let uuid = match std::fs::read_to_string(SYSTEM_UUID) {
-        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
-        read => read.failed_to("read", Path::new(SYSTEM_UUID))?,
-    };
-
-    let file = data_dir.join("system-uuid");
-    let Some(recorded) = read_json::<String>(&file)? else {
-        return write_json_durably(&file, &uuid.trim());
-    };
+pub(super) fn ensure_same_machine(data_dir: &Path, sysfs: &Path) -> Result<()> {
+    let ids = hardware_ids(sysfs).failed_to("identify the hardware in", sysfs)?;
+    let file = data_dir.join("hardware-ids");
+    let recorded: BTreeSet<String> = read_json(&file)?.unwrap_or_default();
 
     ensure!(
-        recorded == uuid.trim(),
-        "this disk comes from another machine, with the system UUID {recorded:?}. If that one is off for good, run \
+        recorded.is_empty() || !recorded.is_disjoint(&ids),
+        "this disk comes from another machine, with the hardware IDs {recorded:?}. If that one is off for good, run \
          `rm {}`. If this is its clone, run `clusterctl leave --yes` here",
         file.display()
     );
+
+    if ids.is_empty() {
+        tracing::warn!(
+            "clones of this machine can't be detected: it has no system UUID and no permanent MAC address"
+        );
+    } else if recorded.is_empty() {
+        write_json_durably(&file, &ids)?;
+    }
     Ok(())
+}
+
+/// Hypervisors give a clone a new system UUID, and keep it when they migrate a machine (SMBIOS,
+/// 7.2.1). MAC addresses are the second choice, because some clouds change them at a restart.
+fn hardware_ids(sysfs: &Path) -> io::Result<BTreeSet<String>> {
+    let read = |path| fs::read_to_string(path).map(|text| text.trim().to_owned());
+    match read(sysfs.join("class/dmi/id/product_uuid")) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        uuid => return Ok([uuid?].into()),
+    }
+
+    let mut addresses = BTreeSet::new();
+    for link in fs::read_dir(sysfs.join("class/net"))? {
+        let link = link?.path();
+        if let Ok(address) = read(link.join("bonding_slave/perm_hwaddr")) {
+            addresses.insert(address);
+        } else if link.join("device").exists() && read(link.join("addr_assign_type"))? == PERMANENT_ADDRESS {
+            addresses.insert(read(link.join("address"))?);
+        }
+    }
+
+    // Modems and CAN adapters have none.
+    addresses.retain(|address| address.contains(|digit| digit != '0' && digit != ':'));
+    Ok(addresses)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Starts an agent on a machine with one network card.
+    fn is_accepted(disk: &Path, uuid: Option<&str>, address: &str) -> bool {
+        let sysfs = tempfile::tempdir().unwrap();
+        let link = sysfs.path().join("class/net/eth0");
+        fs::create_dir_all(link.join("device")).unwrap();
+        fs::write(link.join("addr_assign_type"), PERMANENT_ADDRESS).unwrap();
+        fs::write(link.join("address"), address).unwrap();
+        if let Some(uuid) = uuid {
+            let dmi = sysfs.path().join("class/dmi/id");
+            fs::create_dir_all(&dmi).unwrap();
+            fs::write(dmi.join("product_uuid"), uuid).unwrap();
+        }
+
+        ensure_same_machine(disk, sysfs.path()).is_ok()
+    }
+
+    #[test]
+    fn system_uuid_identifies_a_machine() {
+        let disk = tempfile::tempdir().unwrap();
+        assert!(is_accepted(disk.path(), Some("original"), "a"));
+        assert!(!is_accepted(disk.path(), Some("clone"), "a"));
+        assert!(is_accepted(disk.path(), Some("original"), "b"));
+    }
+
+    #[test]
+    fn mac_address_identifies_a_machine_without_one() {
+        let disk = tempfile::tempdir().unwrap();
+        assert!(is_accepted(disk.path(), None, "a"));
+        assert!(!is_accepted(disk.path(), None, "b"));
+        assert!(is_accepted(disk.path(), None, "a"));
+    }
 }

@@ -89,7 +89,7 @@ fn cloned_disk_is_refused_and_deleted_replica_is_replaced() -> Result<()> {
         cluster.wait_for_output(&["get", "events"], "is complete")?;
 
         cluster.kill(&other)?;
-        std::fs::write(disk.join("system-uuid"), r#""original""#)?;
+        std::fs::write(disk.join("hardware-ids"), r#"["original"]"#)?;
         cluster.ctl(&["local", "start", &other])?;
         let advice =
             wait::until("a refusal", WAIT_TIMEOUT, || Ok(named_command(&cluster.log(&other)?).ok()))?;
