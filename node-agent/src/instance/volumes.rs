@@ -117,12 +117,26 @@ impl LocalVolume {
         self.image().exists()
     }
 
-    /// Mounts the volume, first creating an empty filesystem if none exists.
-    fn create_and_mount(&self, size_bytes: u64, minor: u32) -> Result<()> {
+    /// Creates an empty file system, unless the volume has one.
+    pub(crate) fn ensure_image(&self, size_bytes: u64) -> Result<()> {
         private_dir(&self.dir)?;
-        if !self.image().exists() {
+        if self.exists() {
+            return Ok(());
+        }
+
+        // A starting task and a canceled replication may both get here.
+        let dir = std::fs::File::open(&self.dir).failed_to("open", &self.dir)?;
+        dir.lock().failed_to("lock", &self.dir)?;
+        if !self.exists() {
             volume::create(&self.image(), size_bytes)?;
         }
+
+        dir.unlock().failed_to("unlock", &self.dir)
+    }
+
+    /// Mounts the volume, first creating an empty filesystem if none exists.
+    fn create_and_mount(&self, size_bytes: u64, minor: u32) -> Result<()> {
+        self.ensure_image(size_bytes)?;
         std::fs::create_dir_all(self.mount_point()).failed_to("create", &self.mount_point())?;
         Ok(self.mount(minor)?)
     }

@@ -53,8 +53,12 @@ fn send(
     }
     // After a migration, the data left on this node is stale.
     let assignment = volumes.node.assignment();
-    let has_left =
-        |dir| matches!(assignment.volumes.get(dir), Some(VolumeAction::Discard | VolumeAction::Keep { .. }));
+    let has_left = |dir| {
+        matches!(
+            assignment.volumes.get(dir),
+            Some(VolumeAction::Discard | VolumeAction::Keep { .. } | VolumeAction::Retain)
+        )
+    };
     ensure!(!dirs.values().any(has_left), "the volume is no longer on this node; try again");
     let inputs = dirs.values().map(|dir| snapshot_input(volumes, dir, Vec::new())).collect::<Result<_>>()?;
     let mut snapshotter =

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use dray_model::VolumeDir;
-use dray_model::assignment::{ReplicationOutcome, VolumeAction};
+use dray_model::assignment::ReplicationOutcome;
 
 use super::VolumeService;
 use crate::instance::local_volume;
@@ -16,7 +16,7 @@ pub(super) async fn run(volumes: &VolumeService) {
         tokio::time::sleep(CHECK_INTERVAL).await;
 
         for (dir, action) in &volumes.node.assignment().volumes {
-            if matches!(action, VolumeAction::Keep { .. }) {
+            if action.is_replica() {
                 check(volumes, dir).await;
             }
         }
@@ -26,13 +26,19 @@ pub(super) async fn run(volumes: &VolumeService) {
 async fn check(volumes: &VolumeService, dir: &VolumeDir) {
     let before = volumes.replicated.borrow().get(dir).cloned();
     let image = local_volume(&volumes.machine, dir).image();
-    if !matches!(tokio::fs::try_exists(image).await, Ok(false)) {
+    let Ok(exists) = tokio::fs::try_exists(image).await else { return };
+    if exists && before != Some(ReplicationOutcome::Missing) {
         return;
     }
 
     volumes.replicated.send_modify(|outcomes| {
-        // Otherwise, a snapshot has just been stored.
-        if outcomes.get(dir) == before.as_ref() {
+        if outcomes.get(dir) != before.as_ref() {
+            // A snapshot has just been stored.
+            return;
+        }
+        if exists {
+            outcomes.remove(dir);
+        } else {
             outcomes.insert(dir.clone(), ReplicationOutcome::Missing);
         }
     });

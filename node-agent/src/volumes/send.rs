@@ -57,6 +57,7 @@ struct ReplicatedVolume {
     dir: VolumeDir,
     replica: VolumeDir,
     generation: u64,
+    unused_size_bytes: Option<u64>,
 }
 
 /// Keeps the remote replicas of this node's volumes up to date, as assigned.
@@ -74,7 +75,7 @@ pub(super) async fn run(volumes: &VolumeService) {
         };
         volumes.replicated.send_modify(|outcomes| {
             outcomes.retain(|dir, _| {
-                is_sent(dir) || matches!(assigned.volumes.get(dir), Some(VolumeAction::Keep { .. }))
+                is_sent(dir) || assigned.volumes.get(dir).is_some_and(VolumeAction::is_replica)
             });
         });
         for (group, order) in wanted {
@@ -98,15 +99,28 @@ pub(super) async fn run(volumes: &VolumeService) {
 fn replication_specs(assignment: &Assignment) -> BTreeMap<VolumeDir, ReplicationSpec> {
     let mut specs = BTreeMap::new();
     for (dir, action) in &assignment.volumes {
-        let VolumeAction::Send { node, to, replica_dir, interval_ms, group, generation, idle } = action
+        let VolumeAction::Send {
+            node,
+            to,
+            replica_dir,
+            interval_ms,
+            group,
+            generation,
+            idle,
+            unused_size_bytes,
+        } = action
         else {
             continue;
         };
         let interval = Duration::from_millis(*interval_ms);
         let order =
             ReplicationSpec { node: node.clone(), to: *to, interval, idle: *idle, members: Vec::new() };
-        let member =
-            ReplicatedVolume { dir: dir.clone(), replica: replica_dir.clone(), generation: *generation };
+        let member = ReplicatedVolume {
+            dir: dir.clone(),
+            replica: replica_dir.clone(),
+            generation: *generation,
+            unused_size_bytes: *unused_size_bytes,
+        };
         specs.entry(group.clone()).or_insert(order).members.push(member);
     }
     specs
@@ -202,6 +216,10 @@ impl Replicator {
             let ResponseMessage::Sums(replica) = self.next_response(responses)? else {
                 bail!("the replica's node did not send its checksums")
             };
+            // The assignment may be outdated, so the replica must be empty too.
+            if let Some(size_bytes) = member.unused_size_bytes.filter(|_| replica.sums.is_empty()) {
+                local_volume(machine, &member.dir).ensure_image(size_bytes)?;
+            }
             snapshot_input(&self.volumes, &member.dir, replica.sums)
         };
         let inputs = self.spec.members.iter().map(input).collect::<Result<_>>()?;

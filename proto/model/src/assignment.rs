@@ -138,6 +138,8 @@ pub enum VolumeAction {
         /// Whether the volume is idle: no task can write to it until the leader increments `generation`. One
         /// more snapshot then brings its replica up to date.
         idle: bool,
+        /// Set if no task has started with the volume. If it has no image yet, an empty one of this size is sent.
+        unused_size_bytes: Option<u64>,
     },
     /// Store a replica of the volume, and accept its changes.
     Keep {
@@ -146,6 +148,15 @@ pub enum VolumeAction {
         /// Maximum size of the volume.
         size_bytes: u64,
     },
+    /// Store a retired replica, which accepts no changes, until its successor is complete.
+    Retain,
+}
+
+impl VolumeAction {
+    /// Whether the directory is a replica of another node's volume.
+    pub fn is_replica(&self) -> bool {
+        matches!(self, Self::Keep { .. } | Self::Retain)
+    }
 }
 
 /// What a node reports about the replica of one volume. The reports for all volumes of a task are sent

@@ -149,7 +149,17 @@ impl TryFrom<internal::VolumeAssignment> for VolumeAssignment {
 fn volume_action_to_wire((dir, assignment): (VolumeDir, VolumeAction)) -> internal::VolumeAction {
     let assignment = match assignment {
         VolumeAction::Discard => Action::Discard(true),
-        VolumeAction::Send { node, to, replica_dir, interval_ms, group, generation, idle } => {
+        VolumeAction::Retain => Action::Retain(true),
+        VolumeAction::Send {
+            node,
+            to,
+            replica_dir,
+            interval_ms,
+            group,
+            generation,
+            idle,
+            unused_size_bytes,
+        } => {
             let (node, to, replica_dir, group) =
                 (node.into(), to.to_string(), replica_dir.into(), group.into());
             Action::Send(internal::SendReplica {
@@ -160,6 +170,7 @@ fn volume_action_to_wire((dir, assignment): (VolumeDir, VolumeAction)) -> intern
                 group,
                 generation,
                 idle,
+                unused_size_bytes,
             })
         }
         VolumeAction::Keep { from, size_bytes } => {
@@ -174,6 +185,7 @@ fn volume_action_from_wire(
 ) -> Result<(VolumeDir, VolumeAction), ValidationError> {
     let assignment = match required(message.action, "volumes.action")? {
         Action::Discard(_) => VolumeAction::Discard,
+        Action::Retain(_) => VolumeAction::Retain,
         Action::Send(send) => VolumeAction::Send {
             node: parsed(&send.node, "volumes.node")?,
             to: parsed(&send.to, "volumes.to")?,
@@ -182,6 +194,7 @@ fn volume_action_from_wire(
             group: parsed(&send.group, "volumes.group")?,
             generation: send.generation,
             idle: send.idle,
+            unused_size_bytes: send.unused_size_bytes,
         },
         Action::Keep(keep) => {
             VolumeAction::Keep { from: parsed(&keep.from, "volumes.from")?, size_bytes: keep.size_bytes }

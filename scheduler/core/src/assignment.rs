@@ -136,6 +136,10 @@ fn volume_assignment(volume: &Volume) -> VolumeAssignment {
 fn volumes(state: &State, node: &NodeName) -> BTreeMap<VolumeDir, VolumeAction> {
     let discarded = state.volumes().discarded_on(node).map(|dir| (dir.clone(), VolumeAction::Discard));
     let copied = state.volumes().records().values().filter_map(|volume| {
+        if let Some(retired) = volume.retired_replica.as_ref().filter(|retired| retired.node == *node) {
+            return Some((retired.dir.clone(), VolumeAction::Retain));
+        }
+
         let copy = volume.replica.as_ref()?;
         if copy.node == *node {
             let (from, size_bytes) = (volume.node.clone(), volume.size_bytes);
@@ -146,6 +150,8 @@ fn volumes(state: &State, node: &NodeName) -> BTreeMap<VolumeDir, VolumeAction> 
         // A volume group is only sent as a whole, and an in-sync replica needs no update.
         group.replica_node().filter(|_| !group.is_in_sync())?;
         let every = group.policy().unwrap_or_default().interval;
+        // An empty image must never overwrite a replica.
+        let is_unused = !volume.used && volume.replicas().all(|replica| replica.at_ms.is_none());
         let assignment = VolumeAction::Send {
             node: copy.node.clone(),
             to,
@@ -154,6 +160,7 @@ fn volumes(state: &State, node: &NodeName) -> BTreeMap<VolumeDir, VolumeAction> 
             group: group.first().dir.clone(),
             generation: volume.generation,
             idle: group.is_idle(),
+            unused_size_bytes: (is_unused && group.is_idle()).then_some(volume.size_bytes),
         };
         Some((volume.dir.clone(), assignment))
     });

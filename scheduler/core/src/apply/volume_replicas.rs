@@ -100,6 +100,11 @@ pub(super) fn require_fresh_snapshot(state: &State, volume: Volume) -> Volume {
 /// the leader.
 pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[ReplicaReport]) {
     for ReplicaReport { dir, outcome } in reports {
+        if *outcome == ReplicationOutcome::Missing {
+            give_up(state, node, dir);
+            continue;
+        }
+
         let mut volumes = state.volumes().records().values();
         let found = volumes
             .find_map(|volume| Some((volume, volume.replica.as_ref().filter(|copy| copy.dir == *dir)?)));
@@ -117,16 +122,6 @@ pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[Repli
                 let volume = volume.clone();
                 set_error(state, volume, reason);
             }
-            ReplicationOutcome::Missing if must_be_replaced(state, node, dir) => {
-                let replica = Some(VolumeReplica { at_ms: None, in_sync: false, ..copy.clone() });
-                let volume = require_fresh_snapshot(state, Volume { replica, ..volume.clone() });
-                state.warn(
-                    &volume.id,
-                    "ReplicaMissing",
-                    format!("the replica is no longer on the disk of {node}"),
-                );
-                state.put_volume(volume);
-            }
             ReplicationOutcome::Stored { .. }
             | ReplicationOutcome::Failed { .. }
             | ReplicationOutcome::Missing => {}
@@ -134,18 +129,33 @@ pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[Repli
     }
 }
 
-/// Whether to give up a replica that its node can't find. While the volume's own node is away, the
-/// replica may be the only copy, on a disk that has yet to be mounted.
-fn must_be_replaced(state: &State, node: &NodeName, dir: &VolumeDir) -> bool {
-    let is_it = |copy: &VolumeReplica| copy.dir == *dir && copy.node == *node && copy.at_ms.is_some();
-    let volume = state.volumes().records().values().find(|volume| volume.replica.as_ref().is_some_and(is_it));
+/// Forgets the snapshot of a replica that its node can't find.
+fn give_up(state: &mut State, node: &NodeName, dir: &VolumeDir) {
+    let Some(mut volume) = replaceable(state, node, dir).cloned() else { return };
 
-    volume.and_then(|volume| state.node(&volume.node)).is_some_and(Node::is_responsive)
+    if let Some(retired) = volume.retired_replica.take_if(|retired| retired.dir == *dir) {
+        state.discard_volume(node, retired.dir);
+    } else {
+        let replica = volume.replica.map(|replica| VolumeReplica { at_ms: None, in_sync: false, ..replica });
+        volume = require_fresh_snapshot(state, Volume { replica, ..volume });
+    }
+
+    state.warn(&volume.id, "ReplicaMissing", format!("the replica is no longer on the disk of {node}"));
+    state.put_volume(volume);
+}
+
+/// Returns the volume of a complete replica, if that can be made again. While the volume's own node
+/// is away, the replica may be the only copy, on a disk that has yet to be mounted.
+fn replaceable<'a>(state: &'a State, node: &NodeName, dir: &VolumeDir) -> Option<&'a Volume> {
+    let is_it = |copy: &VolumeReplica| copy.dir == *dir && copy.node == *node && copy.at_ms.is_some();
+    let volume = state.volumes().records().values().find(|volume| volume.replicas().any(is_it))?;
+
+    state.node(&volume.node).is_some_and(Node::is_responsive).then_some(volume)
 }
 
 /// Agents keep repeating that a replica is missing.
 pub(super) fn is_redundant(state: &State, node: &NodeName, report: &ReplicaReport) -> bool {
-    report.outcome == ReplicationOutcome::Missing && !must_be_replaced(state, node, &report.dir)
+    report.outcome == ReplicationOutcome::Missing && replaceable(state, node, &report.dir).is_none()
 }
 
 /// Records that a volume replica has received a newer snapshot, and discards the older (retired) replica that

@@ -82,7 +82,7 @@ pub(crate) fn volume_destination(
 
     let group = VolumeGroup::of_slot(state, &task.id)?;
     let volume = group.first();
-    if !state.is_ready(&volume.node) || !volume.used {
+    if !state.is_ready(&volume.node) {
         return None;
     }
 

@@ -417,7 +417,7 @@ impl Bench {
                 removed: args.at(0) == "lacks",
             }),
             "taken" | "held" | "dropped" | "failed" => checkpoints.push(self.checkpoint_report(args)),
-            "keeps" | "copied" | "replicate" | "stall" | "disk" | "faults" => {}
+            "keeps" | "copied" | "misses" | "replicate" | "stall" | "disk" | "faults" => {}
             other => panic!("unknown command: {other}"),
         }
         let all_checkpoints = args.at(0) == "keeps";
@@ -445,6 +445,12 @@ impl Bench {
 
     fn replica_reports(&self, args: &ScriptArgs<'_>) -> Vec<ReplicaReport> {
         let stored = |idle_generation| ReplicationOutcome::Stored { at_ms: self.now_ms, idle_generation };
+        if args.at(0) == "misses" {
+            return vec![ReplicaReport {
+                dir: args.at(2).parse().unwrap(),
+                outcome: ReplicationOutcome::Missing,
+            }];
+        }
         if args.at(0) == "copied" {
             let generation = args.key("idle").map(|number| number.parse().unwrap());
             let dir = self.state.volume(&args.at(2).parse().unwrap()).unwrap().replica.clone().unwrap().dir;

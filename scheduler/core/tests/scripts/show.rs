@@ -204,6 +204,7 @@ pub(crate) fn assignment(assignment: &Assignment) -> Vec<String> {
         VolumeAction::Send { to, replica_dir, interval_ms, .. } => {
             format!("send {dir} to {to} as {replica_dir} every {interval_ms} ms")
         }
+        VolumeAction::Retain => format!("retain {dir}"),
         VolumeAction::Keep { from, .. } => format!("keep {dir} from {from}"),
     });
     tasks.chain(migrations).chain(routes).chain(images).chain(checkpoints).chain(volumes).collect()

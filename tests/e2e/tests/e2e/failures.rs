@@ -108,6 +108,29 @@ fn cloned_disk_is_refused_and_deleted_replica_is_replaced() -> Result<()> {
 }
 
 #[test]
+fn volume_of_a_task_that_never_started_leaves_with_a_drain() -> Result<()> {
+    with_cluster("unused", TWO_NODES, |cluster| {
+        cluster.import("busybox")?;
+        cluster.ctl(&["cordon", "node-2"])?;
+        let manifest = with_replica(&app(1)).replace(", replicas: 2", "");
+        let volumes_dir = cluster.data_dir("node-1")?.join("volumes");
+        std::fs::remove_dir(&volumes_dir)?;
+        std::fs::write(&volumes_dir, "")?;
+        cluster.apply(&manifest)?;
+        cluster.wait_for_output(&["get", "events"], "failed to open volume")?;
+        cluster.ctl(&["scale", "app", "--replicas", "0", "--no-wait"])?;
+        cluster.wait_for_output(&["get", "tasks"], "failed to delete the container")?;
+        std::fs::remove_file(volumes_dir)?;
+
+        cluster.ctl(&["uncordon", "node-2"])?;
+        cluster.ctl(&["drain", "node-1", "--timeout", "60s"])?;
+        cluster.wait_for_output(&["get", "volumes"], "node-2")?;
+        cluster.apply(&manifest)?;
+        cluster.wait_running(TASK).map(drop)
+    })
+}
+
+#[test]
 fn restart_remounts_a_volume_after_a_full_disk() -> Result<()> {
     with_disks("remount", ClusterSize { schedulers: 1, nodes: 1 }, 128, |cluster| {
         let manifest = with_replica(&app(1)).replace(", replicas: 2", "");

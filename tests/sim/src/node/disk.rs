@@ -73,10 +73,16 @@ impl Node {
     }
 
     /// Sends a snapshot of each consistency group to the node that holds its replica.
-    pub(super) fn replicate_volumes(&self, fabric: &mut Fabric) {
+    pub(super) fn replicate_volumes(&mut self, fabric: &mut Fabric) {
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (dir, assignment) in &self.assignment.volumes {
-            if let VolumeAction::Send { to, replica_dir, group, generation, idle, .. } = assignment {
+            if let VolumeAction::Send {
+                to, replica_dir, group, generation, idle, unused_size_bytes, ..
+            } = assignment
+            {
+                if unused_size_bytes.is_some() && self.agent.is_current {
+                    self.volumes.entry(dir.clone()).or_default();
+                }
                 let part = self.volumes.get(dir).map(|written| SnapshotPart {
                     replica: replica_dir.clone(),
                     written: *written,

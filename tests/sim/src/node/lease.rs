@@ -15,9 +15,10 @@ pub(super) struct LeaderQuery {
 }
 
 impl Node {
-    /// Whether the node's latest heartbeats were acknowledged.
+    /// Whether the lease is recent enough that the node can prove an outage that begins now.
     pub(crate) fn is_in_contact(&self, now_ms: u64) -> bool {
-        self.lease.renewed_ms.is_some_and(|renewed_ms| self.clock.local(now_ms) < renewed_ms + 1_200)
+        let age_ms_max = self.lease.duration_ms / 4;
+        self.lease.renewed_ms.is_some_and(|renewed_ms| self.clock.local(now_ms) < renewed_ms + age_ms_max)
     }
 
     /// Passes the current lease expiry to the shims of all leased tasks.

@@ -238,7 +238,7 @@ impl<'a> Adoption<'a> {
         let action = |node, dir| self.reports.get(node).and_then(|report| report.volumes.get(dir));
         let (node, dir) = match action(&volume.node, &volume.dir) {
             Some(VolumeAction::Send { node, replica_dir, .. }) => (node, replica_dir),
-            Some(VolumeAction::Keep { .. } | VolumeAction::Discard) | None => {
+            Some(VolumeAction::Keep { .. } | VolumeAction::Retain | VolumeAction::Discard) | None => {
                 volume.replica.as_ref().map(|one| (&one.node, &one.dir))?
             }
         };
