@@ -50,7 +50,7 @@ use crate::handle::NodeHandle;
 use crate::instance::InstanceMap;
 use crate::machine::Machine;
 use crate::transfer::{Pacer, Transfers};
-use freeze::FrozenContainer;
+use frozen::FrozenContainer;
 use history::MigrationHistory;
 
 /// Shared state of this node as a migration source. Cheap to clone.

@@ -16,7 +16,6 @@
 
 pub mod dump;
 mod escaped;
-mod multi_container;
 pub mod restore;
 
 pub use checkpoint_criu as criu;
@@ -31,10 +30,9 @@ pub use checkpoint_process::error::chain;
 pub use criu::Criu;
 pub use criu::SharedNamespaces;
 pub use dirty::{DirtyPageTracker, TrackingEngine, read_pages};
-pub use dump::{DumpHooks, DumpOutcome, DumpSpec, PostDumpAction, dump};
+pub use dump::{DumpSpec, FrozenDump, HeldDump, PostDumpAction, PreparedDump};
 pub use exclude::ExcludedMemory;
 pub use freezer::Freezer;
-pub use multi_container::dump_containers;
 pub use pages::{PageStore, PageStoreError, SealedStore};
 pub use ranges::{PAGE_BYTES, Ranges, Span};
 pub use restore::{MountSource, RestoreSpec, RestoredContainer, restore};

@@ -18,10 +18,10 @@ use container_checkpoint::criu::session::{CriuEvent, HookRefusal};
 use container_checkpoint::dirty::{PageBatch, PageReadOutcome, ProcessScan};
 use container_checkpoint::pager::{Pager, PagerReport};
 use container_checkpoint::{
-    DirtyPageTracker, DumpHooks, DumpOutcome, ExcludedMemory, PageStore, PageStoreError, PostDumpAction,
-    Ranges, RestoredContainer, SealedStore, Span, TrackingEngine, dump, read_pages,
+    DirtyPageTracker, ExcludedMemory, PageStore, PageStoreError, PostDumpAction, Ranges, RestoredContainer,
+    SealedStore, Span, TrackingEngine, read_pages,
 };
-use fixture::{Container, TEST_TIMEOUT, chain, criu, holding, workload};
+use fixture::{Container, TEST_TIMEOUT, holding, workload};
 
 /// Not a test: the entry point when this binary runs as the container's workload.
 #[test]
@@ -53,15 +53,9 @@ fn new_store() -> PageStore {
 }
 
 fn dump_with(container: &mut Container, take: &mut dyn FnMut() -> Result<ExcludedMemory, HookRefusal>) {
-    let hooks = DumpHooks { ready: &mut || Ok(()), frozen: take, held: &mut |_| PostDumpAction::Kill };
-    let outcome = dump(&criu(), &container.dump_spec(), hooks);
-    match outcome.unwrap_or_else(|error| panic!("{}", chain(&error))) {
-        DumpOutcome::Killed { phases, late_error: None } => {
-            eprintln!("{phases:?}");
-            assert!(phases.memory_excluded, "the memory was not excluded from the CRIU dump");
-        }
-        other => panic!("{other:?}"),
-    }
+    let held = container.freeze_for_dump().dump(&take().expect("the memory")).expect("dump");
+    assert!(held.phases().memory_excluded, "the memory was not excluded from the CRIU dump");
+    held.finish(PostDumpAction::Kill).expect("kill");
     container.wait_until_gone();
 }
 

@@ -18,9 +18,9 @@ use std::time::Duration;
 use container_checkpoint::criu::session::{CriuEvent, CriuSessionError, HookRefusal};
 use container_checkpoint::dump::DumpError;
 use container_checkpoint::{
-    DumpHooks, DumpOutcome, DumpSpec, ExcludedMemory, Freezer, PostDumpAction, Ranges, Span, dump, preflight,
+    DumpSpec, ExcludedMemory, Freezer, HeldDump, PostDumpAction, PreparedDump, Ranges, Span, preflight,
 };
-use fixture::{Container, chain, children, criu, freezers, kill_by_pid, locking, wait_for, workload};
+use fixture::{Container, children, criu, freezers, kill_by_pid, locking, wait_for, workload};
 use nix::fcntl::{FcntlArg, fcntl};
 
 /// Not a test: the entry point when this binary runs as the container's workload, or as a mock agent that
@@ -37,34 +37,21 @@ fn workload() {
 /// forever.
 fn agent() {
     let spec: DumpSpec = serde_json::from_str(&env::var("DRAY_TEST_DUMP").expect("a dump")).expect("a dump");
-    let held = spec.logs.join("held");
-    let mut hold = |_: &_| {
-        fs::write(&held, b"").expect("write the marker file");
-        loop {
-            thread::park();
-        }
-    };
-    let result = dump(
-        &criu(),
-        &spec,
-        DumpHooks { ready: &mut || Ok(()), frozen: &mut || Ok(ExcludedMemory::new()), held: &mut hold },
-    );
-    unreachable!("{result:?}");
+    let frozen = PreparedDump::start(&criu(), &spec, &[]).and_then(PreparedDump::freeze).expect("freeze");
+    let _held = frozen.dump(&ExcludedMemory::new()).expect("dump");
+
+    fs::write(spec.logs.join("held"), b"").expect("write the marker file");
+    loop {
+        thread::park();
+    }
 }
 
-/// Dumps the container, and then keeps or kills it according to `fate`.
-fn dumped(container: &Container, fate: PostDumpAction) -> DumpOutcome {
-    let hooks =
-        DumpHooks { ready: &mut || Ok(()), frozen: &mut || Ok(ExcludedMemory::new()), held: &mut |_| fate };
-    let outcome = dump(&criu(), &container.dump_spec(), hooks);
-    outcome.unwrap_or_else(|error| panic!("{}", chain(&error)))
+fn dump(container: &Container) -> HeldDump {
+    container.freeze_for_dump().dump(&ExcludedMemory::new()).expect("dump")
 }
 
 fn dump_and_kill(container: &mut Container) {
-    match dumped(container, PostDumpAction::Kill) {
-        DumpOutcome::Killed { phases, late_error: None } => eprintln!("{phases:?}"),
-        other => panic!("{other:?}"),
-    }
+    dump(container).finish(PostDumpAction::Kill).expect("kill");
     container.wait_until_gone();
 }
 
@@ -179,23 +166,20 @@ fn lost_lock_fails_the_restore() {
 fn kept_container_resumes_when_thawed() {
     for container in container_per_freezer() {
         for _ in 0..2 {
-            assert!(matches!(dumped(&container, PostDumpAction::Keep), DumpOutcome::Kept { .. }));
+            dump(&container).finish(PostDumpAction::Keep).expect("keep");
             assert_resumes(&container);
         }
     }
 }
 
 #[test]
-fn hook_failure_after_freeze_leaves_container_frozen() {
+fn abandoned_dump_leaves_container_frozen() {
     let container = Container::start(1);
-    let mut refuse = || Err(HookRefusal::because("no ingress block"));
-    let hooks = DumpHooks {
-        ready: &mut || Ok(()),
-        frozen: &mut refuse,
-        held: &mut |_| unreachable!("the frozen hook fails first"),
-    };
-    let error = dump(&criu(), &container.dump_spec(), hooks).unwrap_err();
-    assert!(chain(&error).contains("no ingress block"), "{}", chain(&error));
+    drop(container.freeze_for_dump());
+    assert_resumes(&container);
+
+    drop(dump(&container));
+    assert!(!children(id()).into_iter().any(is_criu));
     assert_resumes(&container);
 }
 
@@ -205,15 +189,11 @@ fn connections_survive_criu_crash() {
 }
 
 fn kill_criu_after_dump(container: Container) {
-    let mut hold = |_: &_| {
-        let criu = children(id());
-        let killed = criu.into_iter().filter(|pid| is_criu(*pid)).map(kill_by_pid).count();
-        assert_eq!(killed, 1, "expected exactly one CRIU process");
-        PostDumpAction::Keep
-    };
-    let hooks =
-        DumpHooks { ready: &mut || Ok(()), frozen: &mut || Ok(ExcludedMemory::new()), held: &mut hold };
-    let error = dump(&criu(), &container.dump_spec(), hooks).expect_err("CRIU is dead");
+    let held = dump(&container);
+    let killed = children(id()).into_iter().filter(|pid| is_criu(*pid)).map(kill_by_pid).count();
+    assert_eq!(killed, 1, "expected exactly one CRIU process");
+
+    let error = held.finish(PostDumpAction::Keep).expect_err("CRIU is dead");
     assert!(matches!(error, DumpError::Criu { cause: CriuSessionError::Exited { .. }, .. }), "{error:?}");
     assert_resumes(&container);
 }
@@ -365,15 +345,11 @@ fn anonymous(pid: i32) -> Ranges {
 
 /// Dumps the container without the `carried` ranges, keeps it frozen, and returns the duration of the dump.
 fn dump_excluding(container: &Container, carried: ExcludedMemory) -> Duration {
-    let (spec, withheld) = (container.dump_spec(), !carried.is_empty());
-    let hooks = DumpHooks {
-        ready: &mut || Ok(()),
-        frozen: &mut || Ok(carried.clone()),
-        held: &mut |_| PostDumpAction::Keep,
-    };
-    let outcome = dump(&criu(), &spec, hooks).unwrap_or_else(|error| panic!("{}", chain(&error)));
-    let DumpOutcome::Kept { phases } = outcome else { panic!("{outcome:?}") };
-    assert_eq!(phases.memory_excluded, withheld);
+    let held = container.freeze_for_dump().dump(&carried).expect("dump");
+    let phases = held.phases();
+    held.finish(PostDumpAction::Keep).expect("keep");
+
+    assert_eq!(phases.memory_excluded, !carried.is_empty());
     phases.dump
 }
 
@@ -410,18 +386,11 @@ fn images_omit_excluded_memory() {
 #[test]
 fn dump_failure_before_memory_exclusion_cleans_up() {
     let container = Container::start(1);
-    let spec = container.dump_spec();
-    let mut carry = || {
-        fs::remove_dir_all(&spec.images).expect("remove");
-        fs::create_dir(&spec.images).expect("recreate the images directory");
-        Ok(all_anonymous_memory(&container))
-    };
-    let hooks = DumpHooks {
-        ready: &mut || Ok(()),
-        frozen: &mut carry,
-        held: &mut |_| unreachable!("the dump fails first"),
-    };
-    let error = dump(&criu(), &spec, hooks).expect_err("the dump must fail");
+    let frozen = container.freeze_for_dump();
+    fs::remove_dir_all(container.images()).expect("remove");
+    fs::create_dir(container.images()).expect("recreate the images directory");
+
+    let error = frozen.dump(&all_anonymous_memory(&container)).expect_err("the dump must fail");
     assert!(matches!(error, DumpError::Criu { cause: CriuSessionError::Failed { .. }, .. }), "{error:?}");
     assert!(!children(id()).into_iter().any(is_criu));
     assert_resumes(&container);

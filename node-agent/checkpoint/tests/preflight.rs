@@ -14,7 +14,7 @@ use std::thread;
 
 use container_checkpoint::inject::{self, InjectError};
 use container_checkpoint::preflight::inspect;
-use container_checkpoint::{DumpHooks, ExcludedMemory, PostDumpAction, dump};
+use container_checkpoint::{ExcludedMemory, PostDumpAction, PreparedDump};
 use fixture::{Container, criu, workload};
 use nix::mount::{MsFlags, mount, umount};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
@@ -30,13 +30,9 @@ fn inspect_and_dump(what: &str, prepare: &dyn Fn(&Path)) -> (Vec<String>, Result
     let container = Container::holding(what, prepare);
     let report = inspect(container.init, &container.freezer(), &[workload::DATA.into()]).expect("a report");
     let blockers = report.blockers.iter().map(ToString::to_string).collect();
-    let hooks = DumpHooks {
-        ready: &mut || Ok(()),
-        frozen: &mut || Ok(ExcludedMemory::new()),
-        held: &mut |_| PostDumpAction::Keep,
-    };
-    let dumped = dump(&criu(), &container.dump_spec(), hooks);
-    (blockers, dumped.map(drop).map_err(|error| fixture::chain(&error)))
+    let dumped = PreparedDump::start(&criu(), &container.dump_spec(), &[])
+        .and_then(|prepared| prepared.freeze()?.dump(&ExcludedMemory::new())?.finish(PostDumpAction::Keep));
+    (blockers, dumped.map_err(|error| fixture::chain(&error)))
 }
 
 /// Asserts that preflight reports the resource `what` as the only blocker, and that the dump fails.
@@ -68,13 +64,8 @@ fn assert_survives_restore(what: &str, container: &mut Container) {
 }
 
 fn dump_and_restore(what: &str, container: &mut Container) -> Result<(), String> {
-    let hooks = DumpHooks {
-        ready: &mut || Ok(()),
-        frozen: &mut || Ok(ExcludedMemory::new()),
-        held: &mut |_| PostDumpAction::Kill,
-    };
-    let dumped = dump(&criu(), &container.dump_spec(), hooks);
-    dumped.unwrap_or_else(|error| panic!("{what}: {}", fixture::chain(&error)));
+    let held = container.freeze_for_dump().dump(&ExcludedMemory::new()).expect(what);
+    held.finish(PostDumpAction::Kill).expect(what);
     container.wait_until_gone();
     container.restore(&mut |_| Ok(())).map(drop)
 }

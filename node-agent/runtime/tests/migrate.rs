@@ -24,8 +24,7 @@ use container_checkpoint::criu::HookRefusal;
 use container_checkpoint::dump::CriuLogLevel;
 use container_checkpoint::restore::TcpRestoreMode;
 use container_checkpoint::{
-    Criu, DumpHooks, DumpOutcome, DumpSpec, ExcludedMemory, Freezer, PageStore, PostDumpAction, SealedStore,
-    dump,
+    Criu, DumpSpec, ExcludedMemory, Freezer, PageStore, PostDumpAction, PreparedDump, SealedStore,
 };
 use container_runtime::{
     Adopted, Bundle, Container, ContainerEvents, ContainerPhase, RestoreHook, RestoreParams, ShimEvent,
@@ -93,13 +92,10 @@ fn dump_excluding_memory(
         stdio: state.stdio,
         log_level: CriuLogLevel::Errors,
     };
-    let held = &mut |_: &_| {
-        assert!(spec.freezer.lock_for_exec().is_err(), "exec must be locked out during a dump");
-        PostDumpAction::Kill
-    };
-    let hooks = DumpHooks { ready: &mut || Ok(()), frozen, held };
-    let outcome = dump(&criu(), &spec, hooks).expect("dump");
-    assert!(matches!(outcome, DumpOutcome::Killed { late_error: None, .. }), "{outcome:?}");
+    let task = PreparedDump::start(&criu(), &spec, &[]).and_then(PreparedDump::freeze).expect("freeze");
+    let held = task.dump(&frozen().expect("the memory")).expect("dump");
+    assert!(spec.freezer.lock_for_exec().is_err(), "exec must be locked out during a dump");
+    held.finish(PostDumpAction::Kill).expect("kill");
     assert_eq!(wait_exit(container).signal, Some(libc::SIGKILL));
     checkpoint
 }

@@ -80,6 +80,7 @@ pub(super) async fn exit_status(machine: &Machine, id: &InstanceId) -> Option<(E
 
 /// Resumes a restored container, once it has a lease if it needs one. Returns the time at which the
 /// migration's source node froze it, in Unix µs. Safe to retry until the container exits.
+#[tracing::instrument(name = "resume", level = "debug", skip_all, fields(instance = %id))]
 pub(super) async fn try_release(
     target: &MigrationTarget,
     id: &InstanceId,

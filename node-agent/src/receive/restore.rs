@@ -141,6 +141,7 @@ impl PreparedRestore {
     }
 
     /// Restores the task. On return the task is frozen and has not executed any code.
+    #[tracing::instrument(level = "debug", skip_all, fields(instance = %self.id))]
     pub(crate) async fn restore(&mut self, mut received: ReceivedTask, clock: &mut Stopwatch) -> Result<()> {
         self.on_source_frozen().await?;
         self.register_sidecars(&received.metadata)?;

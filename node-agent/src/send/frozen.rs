@@ -4,31 +4,74 @@
 //! The state held for frozen containers is lost if the agent exits. That is safe: packets are retransmitted,
 //! and a container stays frozen even without the CRIU process that dumped it.
 
-use super::freeze::{DumpThreadResult, FreezeCost, FrozenContainer};
+use super::memory::MemorySender;
 use super::{MigrationSource, handover};
-use anyhow::{Context as _, Result, ensure};
-use container_checkpoint::{DumpOutcome, PostDumpAction};
+use crate::instance::{FreezePriority, InstanceMap};
+use anyhow::{Context as _, Result};
+use container_checkpoint::preflight::ObjectCounts;
+use container_checkpoint::{HeldDump, PostDumpAction};
 use container_network::IncomingBuffer;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{Side, TrackingEngine};
-use std::time::Duration;
-use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::task::spawn_blocking;
 
-/// Tells the CRIU process that holds a dumped container whether to kill or release it, and waits for CRIU to
-/// finish.
-pub(crate) async fn finish_dump(
-    dump: (oneshot::Sender<PostDumpAction>, JoinHandle<DumpThreadResult>),
-    action: PostDumpAction,
-) -> Result<()> {
-    let (decide, thread) = dump;
-    // The send fails only if the dump has already failed.
-    let _ = decide.send(action);
-    let ended = thread.await.context("dump thread panicked")?;
-    let killed = matches!(ended.result, Ok(DumpOutcome::Killed { .. }));
-    ensure!(action == PostDumpAction::Kill || !killed, "CRIU killed the container instead of releasing it");
-    Ok(())
+/// The resources held for a frozen container.
+#[derive(Debug, Default)]
+pub(super) struct FrozenContainer {
+    /// Packets buffered for the container since the freeze.
+    pub(super) packets: Option<IncomingBuffer>,
+    /// When the container was frozen, and how long it has since waited for data to be sent.
+    pub(super) cost: Option<FreezeCost>,
+    /// The container's frozen volumes. Dropping them thaws the filesystems; until then the container can
+    /// neither run nor exit.
+    pub(super) volumes: Vec<container_volume::VolumeFreezeGuard>,
+    /// Dropped after the volumes, because CRIU's rollback may write to them.
+    pub(super) dump: Option<HeldTask>,
+}
+
+/// Timing of a container's freeze during a migration, used to estimate the next one's freeze time.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct FreezeCost {
+    pub(super) since: Instant,
+    /// The part of the freeze time spent only waiting for memory and files to be sent.
+    pub(super) waited: Duration,
+    pub(super) counts: ObjectCounts,
+}
+
+impl InstanceMap<FrozenContainer> {
+    /// Adds to the time that a freeze has spent waiting for memory and files to be sent.
+    pub(super) fn record_wait(&self, id: &InstanceId, waited: Duration) {
+        if let Some(cost) = self.lock().get_mut(id).and_then(|frozen| frozen.cost.as_mut()) {
+            cost.waited += waited;
+        }
+    }
+}
+
+/// A dumped task that CRIU still holds, and what has to last as long.
+#[derive(Debug)]
+pub(super) struct HeldTask {
+    pub(super) dump: HeldDump,
+    /// Dropping these removes the write protection page by page, which must not delay anything.
+    pub(super) trackers: Arc<Mutex<Option<MemorySender>>>,
+    pub(super) _priority: FreezePriority,
+}
+
+impl HeldTask {
+    /// Kills or releases the task, and waits for CRIU to exit.
+    pub(super) async fn finish(self, action: PostDumpAction) -> Result<()> {
+        let finished = spawn_blocking(move || self.dump.finish(action)).await;
+        spawn_blocking(move || drop(self.trackers));
+
+        // Both the thaw and the removal of a container cope with whatever CRIU has left.
+        if let Err(error) = finished.context("dump thread panicked")? {
+            tracing::warn!(?action, "failed to finish the dump: {:#}", anyhow::Error::from(error));
+        }
+        Ok(())
+    }
 }
 
 /// Kills a frozen container whose task now runs on the target, and forwards its buffered packets. Does
@@ -48,7 +91,7 @@ pub(crate) async fn kill(source: &MigrationSource, id: &InstanceId) -> Result<()
     }
     thaw_volumes(volumes).await;
     match dump {
-        Some(dump) => finish_dump(dump, PostDumpAction::Kill).await,
+        Some(dump) => dump.finish(PostDumpAction::Kill).await,
         None => Ok(()),
     }
 }
@@ -102,7 +145,7 @@ async fn release_locks(source: &MigrationSource, id: &InstanceId) -> Result<()> 
     }
 
     if let Some(dump) = source.frozen.edit(id, |frozen| frozen.dump.take()).flatten() {
-        finish_dump(dump, PostDumpAction::Kill).await?;
+        dump.finish(PostDumpAction::Kill).await?;
     }
     source.machine.blocking_for(id, handover::release_locks).await
 }
@@ -111,7 +154,7 @@ async fn release_locks(source: &MigrationSource, id: &InstanceId) -> Result<()> 
 pub(super) async fn thaw_volumes(volumes: Vec<container_volume::VolumeFreezeGuard>) {
     if !volumes.is_empty() {
         // A panic is ignored: a restarted agent thaws the volumes.
-        let _ = tokio::task::spawn_blocking(move || drop(volumes)).await;
+        let _ = spawn_blocking(move || drop(volumes)).await;
     }
 }
 

@@ -10,7 +10,10 @@
 //! the container and only [`super::kill`] terminates it, each as decided in the Raft log.
 
 use super::execs::ExecEviction;
-use super::freeze::{CompletedDump, DumpFailure, FreezeAttempt, RemainingState, RunningDump};
+use super::freeze::{
+    CompletedDump, Freeze, FreezeAttempt, FreezeFailure, RemainingState, TaskState, freeze_and_dump,
+};
+use super::frozen::FrozenContainer;
 use super::memory::MemorySender;
 use super::precopy::Precopy;
 use super::progress::ProgressReporter;
@@ -374,17 +377,30 @@ impl OutgoingTransfer<'_> {
                 is_limited: self.request.params.max_downtime_ms.is_some(),
                 cancel: self.cancel.clone(),
             };
-            let dumping =
-                RunningDump::start(source, &self.candidate, attempt, remaining, throttle, &self.stream);
-            let dumping = dumping.map_err(failed_while_running)?;
-            let DumpFailure { cause, frozen, retry } = match dumping.wait(source, self.id).await {
-                Ok(dumped) => return Ok(FreezeOutcome::Dumped(Box::new(dumped))),
-                Err(not_dumped) => not_dumped,
+            let freeze = Freeze {
+                source: source.clone(),
+                candidate: self.candidate.clone(),
+                throttle: throttle.clone(),
+                stream: self.stream.clone(),
+                attempt,
             };
-            let Some((packets, kept)) = retry else { return Err(TransferFailure::new(cause, frozen)) };
+            let FreezeFailure { cause, task } = match freeze_and_dump(freeze, remaining).await {
+                Ok(dumped) => return Ok(FreezeOutcome::Dumped(Box::new(dumped))),
+                Err(failure) => failure,
+            };
+
+            let (packets, kept) = match *task {
+                TaskState::Retryable(packets, kept) => (packets, kept),
+                TaskState::Running => return Err(failed_while_running(cause)),
+                TaskState::Frozen(packets) => {
+                    source.frozen.put(self.id, FrozenContainer { packets, ..FrozenContainer::default() });
+                    return Err(TransferFailure::new(cause, true));
+                }
+            };
+
             tracing::info!(instance = %self.id, tries, "retrying freeze after a transient blocker: {cause:#}");
-            let thawed = thaw::thaw_detached(source, self.id, ip, packets).await;
-            thawed.map_err(|cause| TransferFailure::new(cause, frozen))?;
+            let thawed = thaw::thaw_detached(source, self.id, ip, Some(packets)).await;
+            thawed.map_err(|cause| TransferFailure::new(cause, true))?;
             if tries == MAX_FREEZE_RETRIES || self.cancel.is_cancelled() {
                 return Err(failed_while_running(cause));
             }
@@ -394,9 +410,10 @@ impl OutgoingTransfer<'_> {
                 if !waits_for_blockers(self.request.migration.as_ref()) {
                     return Err(failed_while_running(cause));
                 }
-                return Ok(FreezeOutcome::Postponed(Box::new(kept)));
+                return Ok(FreezeOutcome::Postponed(kept));
             }
-            (remaining, tries) = (kept, tries + 1);
+            remaining = *kept;
+            tries += 1;
         }
     }
 

@@ -29,6 +29,7 @@ const FLOWS_AGE_MAX: Duration = Duration::from_millis(50);
 
 /// Sends the CRIU images and the remaining state, and waits until the target confirms that it has received
 /// everything.
+#[tracing::instrument(name = "transfer", level = "debug", skip_all, fields(instance = %candidate.member.instance))]
 pub(super) async fn send_final_state(
     source: &MigrationSource,
     candidate: &DumpCandidate,

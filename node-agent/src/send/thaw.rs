@@ -1,7 +1,6 @@
 //! Resumes a frozen container on the source node.
 
-use super::freeze::FrozenContainer;
-use super::frozen;
+use super::frozen::{self, FrozenContainer};
 use super::{MigrationSource, lift_throttle};
 use crate::instance::{InstanceContainer, active_containers, live, remove_dump};
 use crate::machine::Machine;
@@ -42,7 +41,7 @@ pub(crate) async fn try_thaw(source: &MigrationSource, id: &InstanceId) -> Resul
     let FrozenContainer { packets, dump, volumes, .. } = source.frozen.take(id).unwrap_or_default();
     frozen::thaw_volumes(volumes).await;
     if let Some(dump) = dump {
-        frozen::finish_dump(dump, PostDumpAction::Keep).await?;
+        dump.finish(PostDumpAction::Keep).await?;
     }
     thaw_detached(source, id, task.ip, packets).await
 }

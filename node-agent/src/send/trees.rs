@@ -13,7 +13,6 @@ use container_runtime::Container;
 use container_volume::VolumeFreezeGuard;
 use dray_linux::clock::unix_us;
 use dray_model::ids::InstanceId;
-use std::convert::Infallible;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
@@ -135,8 +134,8 @@ impl FileSender {
     }
 
     /// Sends the remaining files of the frozen task, and freezes its volumes. Freezing a filesystem is slow,
-    /// so this runs during the CRIU dump. `dumping` disconnects when the dump ends.
-    pub(super) fn finish(mut self, dumping: &Receiver<Infallible>) -> Result<SentFiles> {
+    /// so this runs during the CRIU dump. `dumped` gets a message when the dump ends.
+    pub(super) fn finish(mut self, dumped: &Receiver<()>) -> Result<SentFiles> {
         let (began_us, started) = (unix_us(), Instant::now());
         // Flush first, so that little remains once the volumes are frozen.
         self.volumes.pending()?;
@@ -156,7 +155,7 @@ impl FileSender {
         let took = started.elapsed();
         // A slow dump may mean that CRIU is blocked on a frozen volume, where it creates links to deleted
         // files.
-        let waits = dumping.recv_timeout(DUMP_WAIT_TIMEOUT) == Err(RecvTimeoutError::Timeout);
+        let waits = dumped.recv_timeout(DUMP_WAIT_TIMEOUT) == Err(RecvTimeoutError::Timeout);
         let volumes = volumes.filter(|_| !waits);
         Ok(SentFiles { trees: self, volumes, began_us, took })
     }

@@ -94,6 +94,14 @@ pub struct CriuNotification {
     pub fd: Option<OwnedFd>,
 }
 
+/// How far CRIU has come with a request.
+#[derive(Debug)]
+pub enum CriuProgress {
+    /// CRIU waits for [`CriuSession::proceed`] or [`CriuSession::abort`].
+    AtHook(CriuNotification),
+    Done(CriuResponse),
+}
+
 /// The error with which a hook callback aborts a CRIU dump or restore.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{reason}")]
@@ -163,6 +171,9 @@ pub struct CriuSession {
     child: Child,
     process: OwnedFd,
     stderr: File,
+    /// The log file of the current request.
+    log: PathBuf,
+    is_at_hook: bool,
 }
 
 impl CriuEnvironment {
@@ -206,7 +217,7 @@ impl CriuSession {
         sys::prepare(&mut command, setup);
         let child = command.spawn()?;
         let process = pidfd(child.id().cast_signed())?;
-        Ok(Self { socket: Some(ours), child, process, stderr })
+        Ok(Self { socket: Some(ours), child, process, stderr, log: PathBuf::new(), is_at_hook: false })
     }
 
     /// Returns the PID of the CRIU process.
@@ -232,28 +243,78 @@ impl CriuSession {
         log: &Path,
         hook: &mut dyn FnMut(CriuNotification) -> HookResult,
     ) -> Result<CriuResponse, CriuSessionError> {
-        let mut refusal: Option<(CriuEvent, HookRefusal)> = None;
-        if self.send(request).is_err() {
-            return Err(self.exited_error(log));
-        }
+        self.submit(request, log)?;
         loop {
-            let Some((response, fd)) = self.receive()? else { return Err(self.exited_error(log)) };
-            let Some(notify) = response.notify.as_ref().filter(|_| response.kind() == Kind::Notify) else {
-                return match refusal {
-                    Some((event, reason)) => Err(CriuSessionError::Refused { event, reason }),
-                    None if response.success => Ok(response),
-                    None => Err(CriuSessionError::Failed { log: LogTail::read(log) }),
-                };
+            let notification = match self.proceed()? {
+                CriuProgress::AtHook(notification) => notification,
+                CriuProgress::Done(response) => return Ok(response),
             };
-            let event = CriuEvent::from_name(notify.script());
-            let result = hook(CriuNotification { event: event.clone(), pid: notify.pid, fd });
-            let sent = self.send(&CriuRequest::notify_reply(result.is_ok()));
-            // Keep the first refusal as the cause. CRIU may call the hook again while rolling back.
-            refusal = refusal.or(result.err().map(|reason| (event, reason)));
-            if sent.is_err() {
-                return Err(self.exited_error(log));
+
+            let event = notification.event.clone();
+            if let Err(reason) = hook(notification) {
+                self.abort_with(hook)?;
+                return Err(CriuSessionError::Refused { event, reason });
             }
         }
+    }
+
+    /// Sends a request without waiting. `log` is the path of CRIU's log file.
+    ///
+    /// # Errors
+    /// Fails if CRIU has exited.
+    pub fn submit(&mut self, request: &CriuRequest, log: &Path) -> Result<(), CriuSessionError> {
+        log.clone_into(&mut self.log);
+        self.send(request).map_err(|_| self.exited_error())
+    }
+
+    /// Lets CRIU run to its next hook, or to the end of the request.
+    ///
+    /// # Errors
+    /// Fails if CRIU reports a failure, or exits without responding.
+    pub fn proceed(&mut self) -> Result<CriuProgress, CriuSessionError> {
+        match self.reply_and_wait(true)? {
+            CriuProgress::Done(response) if !response.success => {
+                Err(CriuSessionError::Failed { log: LogTail::read(&self.log) })
+            }
+            progress => Ok(progress),
+        }
+    }
+
+    /// Makes a CRIU that is at a hook roll back, and waits for that.
+    ///
+    /// # Errors
+    /// Fails if CRIU exits without responding.
+    pub fn abort(&mut self) -> Result<(), CriuSessionError> {
+        self.abort_with(&mut |_| Ok(()))
+    }
+
+    /// CRIU may reach further hooks while it rolls back.
+    fn abort_with(
+        &mut self,
+        hook: &mut dyn FnMut(CriuNotification) -> HookResult,
+    ) -> Result<(), CriuSessionError> {
+        let mut is_success = false;
+        while self.is_at_hook
+            && let CriuProgress::AtHook(notification) = self.reply_and_wait(is_success)?
+        {
+            is_success = hook(notification).is_ok();
+        }
+        Ok(())
+    }
+
+    fn reply_and_wait(&mut self, is_success: bool) -> Result<CriuProgress, CriuSessionError> {
+        if std::mem::take(&mut self.is_at_hook) {
+            self.send(&CriuRequest::notify_reply(is_success)).map_err(|_| self.exited_error())?;
+        }
+
+        let Some((response, fd)) = self.receive()? else { return Err(self.exited_error()) };
+        let Some(notify) = response.notify.as_ref().filter(|_| response.kind() == Kind::Notify) else {
+            return Ok(CriuProgress::Done(response));
+        };
+
+        self.is_at_hook = true;
+        let event = CriuEvent::from_name(notify.script());
+        Ok(CriuProgress::AtHook(CriuNotification { event, pid: notify.pid, fd }))
     }
 
     fn send(&self, request: &CriuRequest) -> Result<(), Errno> {
@@ -296,14 +357,14 @@ impl CriuSession {
         Ok(Some((CriuResponse::decode(&bytes[..received.bytes])?, fd)))
     }
 
-    fn exited_error(&mut self, log: &Path) -> CriuSessionError {
+    fn exited_error(&mut self) -> CriuSessionError {
         let status = self.close_and_wait();
         let mut stderr = String::new();
         let read = self.stderr.rewind().and_then(|()| self.stderr.read_to_string(&mut stderr));
         if read.is_err() || stderr.trim().is_empty() {
             stderr.clear();
         }
-        CriuSessionError::Exited { status, stderr, log: LogTail::read(log) }
+        CriuSessionError::Exited { status, stderr, log: LogTail::read(&self.log) }
     }
 
     /// Closes the RPC socket, waits for CRIU to exit on its own and returns its exit status as text.

@@ -69,19 +69,19 @@ pub fn unblock(namespace: OwnedFd) -> io::Result<()> {
 
 /// RAII guard that blocks loopback TCP traffic during a dump. The block is lifted on drop, or when this
 /// process dies.
+#[derive(Debug)]
 pub struct LoopbackBlock {
     filter: NftSocket,
     /// Name of the nftables table, or `None` once it has been deleted.
-    table: Option<String>,
+    table: Option<&'static str>,
 }
 
 impl LoopbackBlock {
-    /// Blocks loopback TCP traffic in the network namespace of `pid`. Concurrent dumps may block the same
-    /// namespace under different names.
-    pub fn new(pid: i32, name: &str) -> Result<Self, HookRefusal> {
-        let table = format!("dray-{name}");
+    /// Blocks loopback TCP traffic in the network namespace of `pid`.
+    pub fn new(pid: i32) -> Result<Self, HookRefusal> {
+        let table = "dray-dump";
         let closed = netlink::namespace_of(pid).and_then(NftSocket::of).and_then(|filter| {
-            filter.apply(&create(&table, TABLE_OWNED))?;
+            filter.apply(&create(table, TABLE_OWNED))?;
             Ok(Self { filter, table: Some(table) })
         });
         closed.map_err(|cause| {
@@ -93,7 +93,7 @@ impl LoopbackBlock {
     /// nftables updates.
     pub fn unblock(&mut self) {
         // If the deletion fails, the kernel removes the table when the socket is closed.
-        let _deleted = self.table.take().map(|table| self.filter.apply(&delete(&table)));
+        let _deleted = self.table.take().map(|table| self.filter.apply(&delete(table)));
     }
 }
 
@@ -104,6 +104,7 @@ impl Drop for LoopbackBlock {
 }
 
 /// An nftables netlink socket in one network namespace. It is `None` only during drop.
+#[derive(Debug)]
 struct NftSocket(Option<OwnedFd>);
 
 impl NftSocket {
@@ -224,11 +225,11 @@ mod tests {
             check(false);
             unblock(namespace()).and_then(|()| unblock(namespace())).unwrap();
             check(true);
-            drop(LoopbackBlock::new(own, "dump").unwrap());
+            drop(LoopbackBlock::new(own).unwrap());
             check(true);
-            let mut closed = LoopbackBlock::new(own, "dump").unwrap();
+            let mut closed = LoopbackBlock::new(own).unwrap();
             check(false);
-            assert!(LoopbackBlock::new(own, "dump").is_err(), "the kernel must reject a duplicate table");
+            assert!(LoopbackBlock::new(own).is_err(), "the kernel must reject a duplicate table");
             // Simulate process death, which only closes the socket.
             drop(closed.filter.0.take());
             check(true);

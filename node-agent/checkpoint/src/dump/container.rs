@@ -1,0 +1,215 @@
+//! Takes one CRIU through the hooks of one container's dump, and records what CRIU would lose.
+
+use std::error::Error;
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use checkpoint_criu::image::mark_own_network_namespace;
+use checkpoint_criu::session::{CriuEvent, CriuProgress};
+use checkpoint_criu::{Criu, CriuSession, CriuSessionError, HookRefusal, refusal};
+use checkpoint_fixups::cgroups::{self, CgroupTree};
+use checkpoint_fixups::locks::held_locks;
+use checkpoint_fixups::{chroot, sockets, terminals, vdso, vfork, waits};
+use checkpoint_inspect::manifest::DumpManifest;
+use checkpoint_inspect::preflight::inspect_seized;
+use checkpoint_inspect::spec::DumpSpec;
+use checkpoint_inspect::verify::EarlyInspection;
+use checkpoint_memory::exclude::{ExcludedMemory, exclude_memory};
+use checkpoint_process::freezer::FREEZE_TIMEOUT;
+use checkpoint_process::threads::BackgroundJob;
+use dray_linux::error::OsContext;
+use nix::fcntl::Flock;
+
+use super::DumpError;
+use super::launch::{Directories, launch};
+use crate::escaped;
+
+#[derive(Debug)]
+pub(super) struct ContainerDump {
+    spec: DumpSpec,
+    // Dropped before the lock, which must last until CRIU has exited.
+    session: CriuSession,
+    exec_lock: Option<Flock<File>>,
+    is_frozen: bool,
+    _directories: Directories,
+}
+
+/// One container's part of [`super::DumpPhases`].
+pub(super) struct DumpReport {
+    pub(super) snapshot_time: Duration,
+    pub(super) memory_excluded: bool,
+}
+
+impl ContainerDump {
+    pub(super) fn start(criu: &Criu, spec: &DumpSpec) -> Result<Self, DumpError> {
+        let directories = Directories::open(spec)?;
+        let session =
+            launch(criu, spec, &directories).map_err(|cause| DumpError::Criu { init: spec.init, cause })?;
+
+        Ok(Self { spec: spec.clone(), session, exec_lock: None, is_frozen: false, _directories: directories })
+    }
+
+    pub(super) fn init(&self) -> i32 {
+        self.spec.init
+    }
+
+    pub(super) fn wait_until_ready(&mut self) -> Result<(), DumpError> {
+        self.run_until(&CriuEvent::PreDump)
+    }
+
+    pub(super) fn freeze(&mut self) -> Result<(), DumpError> {
+        vfork::freeze(&self.spec.freezer)?;
+        self.is_frozen = true;
+        self.exec_lock = self.spec.freezer.block_exec().ok();
+
+        Ok(())
+    }
+
+    pub(super) fn dump(&mut self, excluded: &ExcludedMemory) -> Result<DumpReport, DumpError> {
+        if self.exec_lock.is_none() {
+            return Err(
+                HookRefusal::because("an exec command is starting in the container; try again").into()
+            );
+        }
+        escaped::check(&self.spec.freezer)?;
+
+        // These run while CRIU seizes the threads.
+        let inspection = EarlyInspection::start(&self.spec);
+        let spec = self.spec.clone();
+        let manifest = BackgroundJob::spawn(move || begin_manifest(&spec));
+        let pids = self.spec.freezer.pids().map_err(refused)?;
+        let handlers = BackgroundJob::spawn(move || vdso::handler_returns(&pids));
+        self.run_until(&CriuEvent::QueryExtFiles)?;
+
+        // The threads are stopped, and CRIU hasn't changed their registers yet.
+        self.recheck()?;
+        let handler_returns = handlers.join().context("search for signal handlers")?;
+        waits::repeat_interrupted(self.criu_pid(), &self.spec.freezer)
+            .context("preserve interrupted system calls")?;
+        let started = Instant::now();
+        let snapshot = inspection.finish(&self.spec).map_err(refused)?;
+        let mut snapshot_time = started.elapsed();
+
+        let is_excluding = self.exclude(excluded)?;
+        self.run_until(&CriuEvent::PostDump)?;
+
+        let started = Instant::now();
+        snapshot.finish(&self.spec.images).map_err(refused)?;
+        snapshot_time += started.elapsed();
+
+        // CRIU has thawed the cgroup. The threads must stay stopped even if it is killed.
+        self.spec.freezer.freeze(FREEZE_TIMEOUT).map_err(refused)?;
+        let mut manifest = manifest.join().map_err(refused)?;
+        manifest.handler_returns = handler_returns;
+        self.complete_images(manifest)?;
+
+        Ok(DumpReport { snapshot_time, memory_excluded: is_excluding.load(Ordering::Relaxed) })
+    }
+
+    pub(super) fn kill(&mut self) -> Result<(), DumpError> {
+        self.spec.freezer.kill_all().map_err(refused)?;
+        self.is_frozen = false;
+
+        while let CriuProgress::AtHook(_) = self.proceed()? {}
+        Ok(())
+    }
+
+    /// Makes CRIU detach, unless it has ended already.
+    pub(super) fn release(&mut self) -> Result<(), DumpError> {
+        self.session.abort().or_else(|cause| self.recover(cause))
+    }
+
+    /// Releases the container for a caller that has an error already.
+    pub(super) fn abandon(&mut self) {
+        let _released = self.release();
+    }
+
+    /// Repeats the checks that the container could have undone since the freeze.
+    fn recheck(&self) -> Result<(), DumpError> {
+        let DumpSpec { init, freezer, .. } = &self.spec;
+        if let Some(blocker) = inspect_seized(*init, freezer).map_err(refused)? {
+            return Err(HookRefusal::because(blocker.to_string()).into());
+        }
+        if cgroups::is_delegated(freezer) {
+            escaped::check(freezer)?;
+        }
+
+        self.ensure_proc_stub()
+    }
+
+    pub(super) fn ensure_proc_stub(&self) -> Result<(), DumpError> {
+        Ok(chroot::ensure_proc_stub(self.spec.init)
+            .context("create /proc in the init process's root directory")?)
+    }
+
+    /// Returns a flag that is set once the memory is hidden from CRIU.
+    fn exclude(&self, excluded: &ExcludedMemory) -> Result<Arc<AtomicBool>, DumpError> {
+        if excluded.is_empty() {
+            return Ok(Arc::default());
+        }
+        exclude_memory(self.criu_pid(), &self.spec.images, excluded.clone()).map_err(refused)
+    }
+
+    fn complete_images(&self, mut manifest: DumpManifest) -> Result<(), DumpError> {
+        let DumpSpec { images, freezer, shares, .. } = &self.spec;
+        if shares.is_none() {
+            mark_own_network_namespace(images).map_err(refused)?;
+        }
+
+        manifest.terminals = terminals::record(freezer, images).map_err(refused)?;
+        manifest.write(images).map_err(refused)
+    }
+
+    fn run_until(&mut self, wanted: &CriuEvent) -> Result<(), DumpError> {
+        while let CriuProgress::AtHook(notification) = self.proceed()? {
+            if notification.event == *wanted {
+                return Ok(());
+            }
+            // Past this hook, CRIU would kill the container.
+            if notification.event == CriuEvent::PostDump {
+                break;
+            }
+        }
+        Err(DumpError::MissingHook)
+    }
+
+    fn proceed(&mut self) -> Result<CriuProgress, DumpError> {
+        self.session.proceed().or_else(|cause| self.recover(cause))
+    }
+
+    /// Returns CRIU's error, after the rollback that a killed CRIU couldn't do itself.
+    fn recover<T>(&self, cause: CriuSessionError) -> Result<T, DumpError> {
+        if self.is_frozen && matches!(cause, CriuSessionError::Exited { .. }) {
+            self.spec.freezer.freeze(FREEZE_TIMEOUT).map_err(DumpError::Freeze)?;
+            sockets::leave_repair(&self.spec.freezer).map_err(DumpError::TcpRepair)?;
+        }
+        Err(DumpError::Criu { init: self.spec.init, cause })
+    }
+
+    fn criu_pid(&self) -> i32 {
+        self.session.pid().cast_signed()
+    }
+}
+
+impl Drop for ContainerDump {
+    fn drop(&mut self) {
+        self.abandon();
+    }
+}
+
+fn begin_manifest(spec: &DumpSpec) -> io::Result<DumpManifest> {
+    let locks = held_locks(&spec.freezer).map_err(io::Error::other)?;
+    let mut manifest = DumpManifest::new(spec.stdio, spec.mounts.iter().cloned(), locks);
+    manifest.cgroups = CgroupTree::record(&spec.freezer)
+        .context("read the container's cgroups")
+        .map_err(io::Error::other)?;
+
+    Ok(manifest)
+}
+
+fn refused(error: impl Error) -> DumpError {
+    refusal(&error).into()
+}
