@@ -63,7 +63,7 @@ fn try_resize(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Resu
         cgroup
             .replace_limits(&limits(spec.resources, machine.cpu_limit_millis()))
             .map_err(|error| member.error_context(error.into()))?;
-        member.forget_memory_limit(machine)?;
+        member.forget_limits(machine)?;
     }
     Ok(Some(waits.unwrap_or_default()))
 }

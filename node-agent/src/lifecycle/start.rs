@@ -145,8 +145,8 @@ pub(crate) async fn prepare(
             recreate_dir(&params.images_dir)?;
             let container = machine.runtime.prepare_restore(&bundle, &params)?;
             member.record_io_limits(machine, io)?;
-            member.save_memory_limit(machine)?;
-            member.raise_memory_limit(machine)?;
+            member.save_limits(machine)?;
+            member.raise_limits(machine)?;
             let is_expected = container.instance() == &runtime_id(&member);
             ensure!(is_expected, "the container's shim reported the ID of another container");
             Ok(())

@@ -3,7 +3,7 @@
 use super::MigrationTarget;
 use crate::clock::step;
 use crate::instance::{
-    active_containers, find, live, remove_dump, restore_io_limits, restore_memory_limits, trees,
+    active_containers, find, live, remove_dump, restore_cpu_limits, restore_io_limits, restore_limits, trees,
 };
 use crate::lifecycle::{self, PacketBuffers};
 use crate::machine::Machine;
@@ -93,13 +93,15 @@ pub(super) async fn try_release(
         target.machine.failpoint("target-resuming").await?;
         let resume = move |machine: &Machine, id: &InstanceId| {
             restore_io_limits(machine, id);
+            let members = active_containers(machine, id)?;
+            restore_cpu_limits(machine, &members);
             if machine.config.hand_over_mounts {
                 take_locks(machine, id)?;
             }
             // All containers resume together. The main container goes last: while it is still held, a
             // restarted agent releases all of them.
             let mut released = Vec::new();
-            for member in active_containers(machine, id)?.iter().rev() {
+            for member in members.iter().rev() {
                 let (container, _) = live(machine, member)?;
                 if container.lease(lease)?.held == Some(RestoreHook::PostRestore) && !member.is_main() {
                     container.reply_to_hook(RestoreHook::PostRestore, true)?;
@@ -109,7 +111,7 @@ pub(super) async fn try_release(
             released.iter().rev().try_for_each(run)?;
 
             // CRIU has unmapped its code by now.
-            restore_memory_limits(machine, id);
+            restore_limits(machine, id);
             Ok(())
         };
         target.machine.blocking_for(id, resume).await

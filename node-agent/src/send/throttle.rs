@@ -7,7 +7,7 @@
 use crate::clock::micros;
 use crate::files::{PathContext as _, read_json, write_json};
 use crate::instance::{
-    ContainerName, InstanceContainer, active_containers, restore_io_limits, restore_memory_limits,
+    ContainerName, InstanceContainer, active_containers, restore_io_limits, restore_limits,
 };
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
@@ -83,7 +83,7 @@ impl Quota {
 /// process or a failed migration changed them. Idempotent.
 pub(crate) fn lift_throttle(machine: &Machine, id: &InstanceId) -> Result<()> {
     restore_io_limits(machine, id);
-    restore_memory_limits(machine, id);
+    restore_limits(machine, id);
     let members = active_containers(machine, id)?;
     members.iter().rev().try_for_each(|id| lift(&file(machine, id), &machine.cgroup(id)))
 }

@@ -169,6 +169,9 @@ impl Freeze {
 
         // A task that is throttled by a CPU quota would take longer to freeze.
         self.throttle.lift()?;
+        for container in self.candidate.all() {
+            container.member.save_limits(machine)?;
+        }
         // A previous attempt may have restored the I/O limits.
         lift_io_limits(machine, self.id());
         if !seems_migratable {
@@ -232,7 +235,7 @@ impl Freeze {
             bail!("{blocker}");
         }
         for container in self.candidate.all() {
-            container.member.raise_memory_limit(&self.source.machine)?;
+            container.member.raise_limits(&self.source.machine)?;
         }
         self.inject_faults(&mut remaining)?;
         self.ensure_not_canceled()?;
@@ -310,7 +313,6 @@ impl Freeze {
         let machine = &self.source.machine;
         let criu = machine.criu.as_ref().context("no working CRIU on this node; run deploy/setup-host.sh")?;
         for one in self.candidate.all() {
-            one.member.save_memory_limit(machine)?;
             // From here on, a lease renewal doesn't thaw the container.
             one.container.hold()?;
         }

@@ -150,6 +150,11 @@ impl Cluster {
         let all = self.processes_of(task)?;
         ensure!(all.len() == 1, "expected one instance of {task} with processes, found {:?}", all.keys());
         let pid = all.values().flatten().next().with_context(|| format!("{task} has no process"))?;
+        Self::cgroup_paths_of(*pid, controller, names)
+    }
+
+    /// Returns those of the cgroup files `names` that exist for a process.
+    pub fn cgroup_paths_of(pid: i32, controller: &str, names: &[&str]) -> Result<Vec<PathBuf>> {
         let text = std::fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
         let dirs = text.lines().filter_map(|line| {
             let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;

@@ -5,6 +5,7 @@ use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster, with_limits};
+use dray_e2e::manifest::shell;
 use dray_e2e::side_effects::{Footprint, cancel_after_dump, take_and_delete_checkpoint};
 use dray_e2e::{process, wait};
 use nix::sys::signal::{Signal, kill};
@@ -62,6 +63,39 @@ fn task_at_its_memory_limit_survives_dump_and_restore() -> Result<()> {
         cluster.audit()?;
         cluster.migrate_and_wait(task, target)?;
         ensure!(limit()? == on_source, "the target kept a raised limit");
+        Ok(())
+    })
+}
+
+#[test]
+fn cpu_limit_is_lifted_only_while_a_task_is_frozen() -> Result<()> {
+    with_cluster("cpu-limit", TWO_NODES, |cluster| {
+        let task = "slow-0";
+        cluster.import("busybox")?;
+        cluster.apply(&shell("slow", 1, "exec sleep 9999").replace("limits: {", "limits: { cpu: 100m,"))?;
+        let target = if cluster.wait_running(task)?.node == "node-1" { "node-2" } else { "node-1" };
+        let limited = cluster.cpu_quota(task)?;
+
+        cancel_after_dump(cluster, task, target, &[])?;
+        cluster.audit()?;
+        ensure!(cluster.cpu_quota(task)? == limited, "the source lost the limit");
+
+        let restored = cluster.failpoint(target, FaultPoint::TargetRestoring, FaultAction::Pause)?;
+        let name = cluster.migrate(task, target)?;
+        restored.wait_reached()?;
+        let instances = cluster.processes_of(task)?;
+        ensure!(instances.len() == 2, "{instances:?}");
+        for (instance, pids) in instances {
+            let files = Cluster::cgroup_paths_of(pids[0], "cpu", &["cpu.cfs_quota_us", "cpu.max"])?;
+            let quota = std::fs::read_to_string(&files[0])?;
+            ensure!(quota.starts_with("-1") || quota.starts_with("max"), "{instance:?} has {quota}");
+        }
+
+        drop(restored);
+        cluster.wait_for_migration(&name)?;
+        cluster.audit()?;
+        ensure!(cluster.task(task)?.node == target);
+        ensure!(cluster.cpu_quota(task)? == limited, "the target lost the limit");
         Ok(())
     })
 }
