@@ -7,6 +7,7 @@
 use crate::id::InstanceId;
 use std::io;
 use std::path::PathBuf;
+use std::time::Duration;
 use thiserror::Error;
 
 use container_checkpoint::chain;
@@ -109,6 +110,8 @@ pub struct RestoreParams {
     pub connections: TcpRestoreMode,
     /// How thoroughly the restored container is verified.
     pub verify: VerifyMode,
+    /// The freeze time that the user has allowed. It extends internal timeouts.
+    pub max_downtime: Option<Duration>,
 }
 
 /// The reply of a container's shim to a request from the agent.

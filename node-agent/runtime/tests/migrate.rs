@@ -51,6 +51,7 @@ impl Checkpoint {
     fn restore_params(&self) -> RestoreParams {
         RestoreParams {
             verify: container_checkpoint::verify::VerifyMode::Everything,
+            max_downtime: None,
             criu: Criu::find().expect("CRIU").program().to_owned(),
             images_dir: self.images(),
             log_dir: self.dir.path().to_owned(),
@@ -84,6 +85,7 @@ fn dump_excluding_memory(
         shares: None,
         checksums: false,
         stable_devices: Vec::new(),
+        max_downtime: None,
         init: state.init.expect("init").pid,
         freezer: Freezer::at(bundle.cgroup.freezer_dir().expect("a freezer")).expect("freezer"),
         images: checkpoint.images(),

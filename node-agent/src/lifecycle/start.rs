@@ -1,6 +1,8 @@
 //! Creates containers, either to start them from their container image or to restore checkpointed processes
 //! into them.
 
+use std::time::Duration;
+
 use super::bundle::bundle;
 use super::lease::lease;
 use super::multi_container::{self, kill_sidecars, watch_sidecars};
@@ -134,12 +136,18 @@ pub(crate) async fn prepare(
     clear(lifecycle, id, Retention::Discard).await?;
     lifecycle.policy.wait_for_firewall(id, task).await?;
     let verify = verification(lifecycle).await;
+    let assignment = lifecycle.node.assignment();
+    let migration = assignment.migrations.values().find(|migration| migration.task.instance() == *id);
+    let max_downtime =
+        migration.and_then(|migration| migration.params.max_downtime_ms).map(Duration::from_millis);
+
     let plans = plans(lifecycle, id, task, VolumeContents::Incoming).await?;
     // Init containers have already finished, so only their logs are transferred.
     for ContainerPlan { member, bundle, io, .. } in plans.into_iter().filter(|plan| !plan.is_init) {
         let (log_dir, log_level) = criu_logs(machine, &member)?;
         let (criu, images_dir) = (criu.program().into(), dump_dir(machine, &member));
-        let params = RestoreParams { criu, images_dir, log_dir, log_level, connections, verify };
+        let params =
+            RestoreParams { criu, images_dir, log_dir, log_level, connections, verify, max_downtime };
         let prepare = move |machine: &Machine| {
             searchable_dir(&machine.config.run_dir.join("checkpoints"))?;
             recreate_dir(&params.images_dir)?;

@@ -37,7 +37,7 @@ use dray_model::NodeName;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{MigrationParams, MigrationStats};
-use dray_model::spec::{MigrationMode, OnTimeout, Verification};
+use dray_model::spec::{MigrationMode, OnTimeout};
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -162,9 +162,7 @@ pub(super) async fn preflight(
     let lowered_limit = if migration.is_some() { source.check_lowered_limits(id)? } else { None };
     let check = move |machine: &Machine, id: &InstanceId| {
         let mut candidate = DumpCandidate::inspect(machine, id)?;
-        if params.verify == Verification::Contents {
-            candidate.require_checksums();
-        }
+        candidate.configure(params);
         if history.is_none() {
             // A checkpoint leaves these to CRIU.
             candidate.report.ghost_bytes += candidate.report.deleted_bytes + candidate.report.huge_bytes;

@@ -20,10 +20,11 @@ use dray_linux::mount_view::MountView;
 use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{MigrationParams, TrackingEngine};
-use dray_model::spec::HostPath;
+use dray_model::spec::{HostPath, Verification};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// Approximate bytes that CRIU writes per process in addition to its memory: mappings, file descriptors and
 /// dirty file-backed pages.
@@ -167,10 +168,13 @@ impl DumpCandidate {
             && have_unix_connection(self.spec.init, self.all().map(|one| &one.spec.freezer))?)
     }
 
-    /// Makes the CRIU dumps of all of the task's containers include checksums of all memory.
-    pub(super) fn require_checksums(&mut self) {
-        self.spec.checksums = true;
-        self.sidecars.iter_mut().for_each(DumpCandidate::require_checksums);
+    /// Applies a transfer's parameters to the dumps of all of the task's containers.
+    pub(super) fn configure(&mut self, params: MigrationParams) {
+        self.spec.checksums = params.verify == Verification::Contents;
+        self.spec.max_downtime = params.max_downtime_ms.map(Duration::from_millis);
+        for sidecar in &mut self.sidecars {
+            sidecar.configure(params);
+        }
     }
 
     /// Returns the container's mount points, each with whether its files are transferred one by one.
@@ -211,6 +215,7 @@ impl DumpCandidate {
             shares: None,
             checksums: false,
             stable_devices: Vec::new(),
+            max_downtime: None,
         };
         let mut report = check(init, &spec.freezer, &spec.mounts)?;
         let watches =

@@ -43,6 +43,7 @@ fn restore_spec(dir: &Path) -> Result<RestoreSpec> {
     let mount = |path: &str| MountSource { path: path.into(), source: root.join("run") };
     Ok(RestoreSpec {
         shares_files: false,
+        max_downtime: None,
         mounts: vec![mount("/data"), mount("/proc/keys")],
         images,
         root,

@@ -6,6 +6,7 @@ use checkpoint_process::freezer::Freezer;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// Which container to dump, and where to put the CRIU images.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +33,8 @@ pub struct DumpSpec {
     pub checksums: bool,
     /// The `st_dev` of the file systems whose files must keep their inode numbers.
     pub stable_devices: Vec<u64>,
+    /// The freeze time that the user has allowed. It extends internal timeouts.
+    pub max_downtime: Option<Duration>,
 }
 
 /// The verbosity of CRIU's log.
@@ -81,6 +84,8 @@ pub struct RestoreSpec {
     /// Whether the frozen original still has the very same files open. Its FIFOs then keep their data, and
     /// its locks must be acquired after the restore.
     pub shares_files: bool,
+    /// The freeze time that the user has allowed. It extends internal timeouts.
+    pub max_downtime: Option<Duration>,
 }
 
 /// An external mount of a restored container.

@@ -98,10 +98,10 @@ impl EarlyInspection {
     /// threads: a frozen thread may still complete the system call it is blocked in, but no such call changes
     /// mappings.
     pub fn start(spec: &DumpSpec) -> Self {
-        let DumpSpec { init, freezer, stable_devices, .. } = spec.clone();
+        let DumpSpec { init, freezer, stable_devices, max_downtime, .. } = spec.clone();
         Self(BackgroundJob::spawn(move || {
             raise_priority(THIS_THREAD);
-            let mut container = Container::find(init, &freezer, Side::Source)?;
+            let mut container = Container::find(init, &freezer, Side::Source, max_downtime)?;
             container.stable_devices = stable_devices;
             Inspection::mappings(&container).map(|inspection| (container, inspection))
         }))
@@ -165,11 +165,12 @@ impl SnapshotLoader {
         self,
         init: i32,
         freezer: &Freezer,
-        verify: VerifyMode,
+        spec: &RestoreSpec,
     ) -> Result<RestoreVerifier, VerifyError> {
         let expected = self.0.join().map_err(VerifyError::Snapshot)?;
-        let container = Container::find(init, freezer, Side::Target).map_err(VerifyError::Inspect)?;
-        if verify != VerifyMode::WithoutCarrying {
+        let container =
+            Container::find(init, freezer, Side::Target, spec.max_downtime).map_err(VerifyError::Inspect)?;
+        if spec.verify != VerifyMode::WithoutCarrying {
             socket_files::restore_paths(&expected, &container).map_err(VerifyError::Reapply)?;
             fifos::reopen(&expected, &container);
             directories::restore(&expected, &container).map_err(VerifyError::Reapply)?;

@@ -167,8 +167,7 @@ impl<'a> RestoreRun<'a> {
     /// Loads the expected state against which the restored container is verified.
     fn load_expected(&mut self) -> HookResult {
         let (init, freezer) = (self.init()?, self.freezer()?);
-        let expected =
-            self.snapshot_loader.take().map(|loader| loader.finish(init, &freezer, self.spec.verify));
+        let expected = self.snapshot_loader.take().map(|loader| loader.finish(init, &freezer, self.spec));
         self.expected = expected.transpose().map_err(|error| refusal(&error))?;
         Ok(())
     }

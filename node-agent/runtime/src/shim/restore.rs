@@ -347,6 +347,7 @@ fn start_criu(
         connections: params.connections,
         verify: params.verify,
         shares_files: false,
+        max_downtime: params.max_downtime,
     };
     let stdio = [ends.stdin.as_ref(), Some(&ends.stdout), Some(&ends.stderr)];
     prepare(&criu, spec, stdio.map(|pipe| pipe.map(AsFd::as_fd))).map_err(refused)

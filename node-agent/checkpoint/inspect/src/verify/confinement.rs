@@ -41,7 +41,7 @@ pub(super) fn find_violation(
         let found = process_violation(&ProcDir::of(process.pid)?, &own, security_context)?;
         Ok(found.map(|excess| format!("process {} {excess}", process.id)))
     };
-    let of_processes = inspect_each(&container.processes, &mut Snapshot::default(), of_process)?;
+    let of_processes = inspect_each(container, &container.processes, &mut Snapshot::default(), of_process)?;
     let mountinfo = crate::proc::mountinfo(container.init)?;
     Ok(of_processes
         .into_iter()

@@ -51,10 +51,16 @@ pub(super) struct Container {
     pub(super) groups: IdMap,
     /// See [`crate::spec::DumpSpec::stable_devices`]. Empty on the target.
     pub(super) stable_devices: Vec<u64>,
+    timeout: Duration,
 }
 
 impl Container {
-    pub(super) fn find(init: i32, freezer: &Freezer, side: Side) -> io::Result<Self> {
+    pub(super) fn find(
+        init: i32,
+        freezer: &Freezer,
+        side: Side,
+        max_downtime: Option<Duration>,
+    ) -> io::Result<Self> {
         let found = processes(freezer).map_err(io::Error::other)?;
         let dir = ProcDir::of(init)?;
         Ok(Self {
@@ -65,6 +71,7 @@ impl Container {
             users: IdMap::parse(&dir.read("uid_map")?),
             groups: IdMap::parse(&dir.read("gid_map")?),
             stable_devices: Vec::new(),
+            timeout: max_downtime.unwrap_or_default().max(INSPECTION_TIMEOUT),
         })
     }
 
@@ -142,15 +149,17 @@ fn shift(id: u32, from: u32, to: u32, count: u32) -> Option<u32> {
 
 /// Runs `inspect` on all items in parallel and returns the results in item order.
 pub(super) fn inspect_each<T: Sync, R: Send>(
+    container: &Container,
     items: &[T],
     into: &mut Snapshot,
     inspect: impl Fn(&T, &mut Snapshot) -> io::Result<R> + Sync,
 ) -> io::Result<Vec<R>> {
     let started = Instant::now();
     let inspect_one = |item| {
-        if started.elapsed() >= INSPECTION_TIMEOUT {
+        if started.elapsed() >= container.timeout {
             let problem = format!(
-                "timed out after {INSPECTION_TIMEOUT:?}: the container has too much state to inspect"
+                "timed out after {:?}: the container has too much state to inspect; raise `maxDowntime`",
+                container.timeout
             );
             return Err(io::Error::other(problem));
         }

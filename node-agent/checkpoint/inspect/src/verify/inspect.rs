@@ -68,7 +68,7 @@ pub(super) fn expected_fds(had: &Snapshot, container: &Container) -> ProcessFds 
 impl Inspection {
     pub(super) fn mappings(container: &Container) -> io::Result<Self> {
         let (mut inspection, files) = (Self::default(), mappings::FileNameCache::default());
-        inspect_each(&container.processes, &mut inspection.snapshot, |&process, into| {
+        inspect_each(container, &container.processes, &mut inspection.snapshot, |&process, into| {
             mappings::record(container, process, &files, into)
         })?;
         Ok(inspection)
@@ -84,7 +84,7 @@ impl Inspection {
             "the number of processes",
             processes.len(),
         );
-        inspect_each(processes, &mut self.snapshot, |&process, into| {
+        inspect_each(container, processes, &mut self.snapshot, |&process, into| {
             let dir = ProcDir::of(process.pid)?;
             threads::record(container, process, &dir, into)?;
             let fds = dir.subdir("fd")?.numeric_entries()?;
@@ -101,7 +101,7 @@ impl Inspection {
 
     /// Inspects the process-wide state and the descriptors of each process.
     pub(super) fn processes(mut self, container: &Container, numbers: &ProcessFds) -> io::Result<Self> {
-        let opened = inspect_each(numbers, &mut self.snapshot, |(process, fds), into| {
+        let opened = inspect_each(container, numbers, &mut self.snapshot, |(process, fds), into| {
             let dir = ProcDir::of(process.pid)?;
             process::record(container, *process, &dir, into)?;
             descriptors::record(container, *process, &dir, fds, into)
@@ -119,6 +119,7 @@ impl Inspection {
                 thread::Builder::new().spawn_scoped(scope, || namespaces::enter_and_inspect(container))?;
             let context = ObjectContext::find(container, &objects, stdio)?;
             inspect_each(
+                container,
                 &objects.chunks(OBJECT_BATCH_SIZE).collect::<Vec<_>>(),
                 &mut snapshot,
                 |some, into| some.iter().try_for_each(|object| objects::record(object, &context, into)),
