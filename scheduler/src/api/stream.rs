@@ -74,15 +74,20 @@ pub(super) fn forward_until_error<T: Send + 'static>(
     rest: impl Stream<Item = Result<T, Status>> + Send + 'static,
     mut check: impl FnMut(&T) -> Result<(), Status> + Send + 'static,
 ) -> (impl Stream<Item = T> + Send + 'static, StreamErrorSlot) {
-    let rest = tokio_stream::StreamExt::timeout(rest, UPLOAD_IDLE_TIMEOUT)
-        .map(|message| message.unwrap_or_else(|_| Err(Status::deadline_exceeded("the upload has stalled"))));
-
     let broken = StreamErrorSlot::default();
-    let rest = rest.scan(broken.clone(), move |noted, message| {
+    let rest = unless_stalled(rest, UPLOAD_IDLE_TIMEOUT).scan(broken.clone(), move |noted, message| {
         let message = message.and_then(|message| check(&message).map(|()| message));
         std::future::ready(message.map_err(|status| *noted.0.lock() = Some(status)).ok())
     });
     (stream::iter([first]).chain(rest), broken)
+}
+
+fn unless_stalled<T>(
+    upload: impl Stream<Item = Result<T, Status>>,
+    timeout: Duration,
+) -> impl Stream<Item = Result<T, Status>> {
+    tokio_stream::StreamExt::timeout(upload, timeout)
+        .map(|message| message.unwrap_or_else(|_| Err(Status::deadline_exceeded("the upload has stalled"))))
 }
 
 /// Chains a client's first message and remaining stream into one stream for an agent. If the client's stream
@@ -114,5 +119,13 @@ mod tests {
             let all: Vec<_> = responses.into_inner().map(|response| response.ok()).collect().await;
             assert_eq!(all, if panics { vec![Some(1), None] } else { vec![Some(1)] });
         }
+    }
+
+    #[tokio::test]
+    async fn stalled_upload_fails() {
+        let upload = unless_stalled(stream::iter([Ok(1)]).chain(stream::pending()), Duration::from_millis(1));
+        let all: Vec<_> =
+            upload.take(2).map(|message| message.map_err(|status| status.code())).collect().await;
+        assert_eq!(all, [Ok(1), Err(tonic::Code::DeadlineExceeded)]);
     }
 }

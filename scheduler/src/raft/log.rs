@@ -292,6 +292,19 @@ mod tests {
         RaftLog::open(directory).unwrap()
     }
 
+    /// In quadratic time, this would take hours.
+    #[test]
+    fn replay_finds_a_gap_at_the_end_of_a_long_log() {
+        let record = |index| {
+            let entries = vec![EntryRecord { index, bytes: Vec::new() }];
+            WalRecord { entries, ..WalRecord::default() }.encode_to_vec()
+        };
+        let payloads: Vec<_> = (1..=500_000).chain([500_002]).map(record).collect();
+
+        let error = replay(Path::new("wal"), &payloads).map(drop).unwrap_err();
+        assert!(error.to_string().contains("entry 500002 follows entry 500000"), "{error}");
+    }
+
     #[test]
     fn reopen_recovers_entries_and_hard_state() {
         let directory = tempfile::tempdir().unwrap();
