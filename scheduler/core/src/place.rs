@@ -359,10 +359,10 @@ impl VolumeGroup<'_> {
     /// Whether a node meets the placement constraints of the task that owns these volumes, such as labels,
     /// taints, host paths and size.
     pub(crate) fn suits(&self, node: &Node) -> bool {
-        let floating_ip = Ok(self.task().and_then(|task| task.floating_ip));
-        self.spec().is_none_or(|spec| {
-            let needs = TaskRequirements { floating_ip, ..TaskRequirements::of_spec(spec) };
-            check_node_matches(&needs, node).is_ok() && needs.amounts.fits(node.info.allocatable())
-        })
+        let Some(spec) = self.spec() else { return true };
+        let needs =
+            TaskRequirements { floating_ip: Ok(self.floating_ip()), ..TaskRequirements::of_spec(spec) };
+
+        check_node_matches(&needs, node).is_ok() && needs.amounts.fits(node.info.allocatable())
     }
 }

@@ -10,7 +10,9 @@
 //!                    '------------------'  new node chosen: the old replica is kept until the new one is complete
 //! ```
 
+use crate::floating_ips;
 use crate::state::State;
+use dray_model::floating_ip::FloatingIp;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::replication::ReplicationPolicy;
 use dray_model::spec::{WorkloadKind, WorkloadSpec};
@@ -155,6 +157,18 @@ impl<'a> VolumeGroup<'a> {
     /// The task that the volumes are named after.
     pub(crate) fn task(&self) -> Option<&'a dray_model::Task> {
         self.state.task(&self.first().id.task)
+    }
+
+    /// The floating IP with which the task would start now, if there is one.
+    pub(crate) fn floating_ip(&self) -> Option<FloatingIp> {
+        let slot = &self.first().id.task;
+        let workload = self.state.workload(&slot.workload)?;
+        let current = self.task().filter(|task| task.revision == workload.revision);
+
+        // Choosing visits every task.
+        current
+            .and_then(|task| task.floating_ip)
+            .or_else(|| floating_ips::choose(self.state, slot, &workload.spec).ok()?)
     }
 
     /// The node that a user has asked to move this volume group to.
