@@ -4,10 +4,10 @@ use super::{LocalVolume, volumes};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
 use container_image::ImageFiles;
-use container_volume::sync_parent;
-use dray_linux::file::replace_file_durably;
 use dray_model::ids::InstanceId;
 use dray_model::spec::{Container, VolumeMount};
+use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr, syncfs};
+use rustix::io::Errno;
 use std::fs::{self, File};
 
 /// Populates a container's empty volumes with the files that its container image has at their mount paths. No
@@ -28,16 +28,26 @@ pub(crate) fn fill_volumes(
 }
 
 fn fill(local: &LocalVolume, container: &str, wanted: &VolumeMount, image: ImageFiles<'_>) -> Result<()> {
-    // This marker reveals an interrupted copy. It must be removed before the container writes to the volume.
-    let unfinished = local.dir.join(format!("filling-{container}"));
-    if wanted.from_image && (unfinished.exists() || fs::read_dir(local.mount_point())?.next().is_none()) {
-        replace_file_durably(&unfinished, &[])?;
+    // This attribute reveals an interrupted copy, also in a replica. No container can see or set it. It
+    // must be removed before the container writes to the volume.
+    let marker = format!("trusted.dray.filling.{container}");
+    let root = File::open(local.mount_point())?;
+    let mut is_marked = match fgetxattr(&root, &marker, &mut [0_u8; 0]) {
+        Err(Errno::NODATA) => false,
+        found => found.map(|_| true)?,
+    };
+
+    if wanted.from_image && (is_marked || fs::read_dir(local.mount_point())?.next().is_none()) {
+        fsetxattr(&root, &marker, &[], XattrFlags::empty())?;
+        is_marked = true;
+        root.sync_all()?;
         image.copy_directory(wanted.mount_path.as_ref(), &local.mount_point())?;
-        rustix::fs::syncfs(File::open(local.mount_point())?)?;
+        syncfs(&root)?;
     }
-    if unfinished.exists() {
-        fs::remove_file(&unfinished)?;
-        sync_parent(&unfinished)?;
+
+    if is_marked {
+        fremovexattr(&root, &marker)?;
+        root.sync_all()?;
     }
     Ok(())
 }

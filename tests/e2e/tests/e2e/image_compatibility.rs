@@ -76,6 +76,26 @@ fn common_image_behavior_survives_migration_and_restore() -> Result<()> {
     })
 }
 
+#[test]
+fn interrupted_copy_from_the_image_is_completed_on_another_node() -> Result<()> {
+    with_cluster("half-filled", TWO_NODES, |cluster| {
+        let task = "locked-0";
+        import(cluster)?;
+        cluster.apply(&manifest("locked", LOCKED))?;
+        cluster.wait_running(task)?;
+        let pid = cluster.processes_of(task)?.into_values().flatten().next().context("no process")?;
+
+        // What a crash in the middle of the copy leaves.
+        let seed = format!("/proc/{pid}/root/seed");
+        cluster.ctl(&["exec", task, "--", "sh", "-c", "rm -r /seed/* && touch /seed/.part"])?;
+        rustix::fs::setxattr(&seed, "trusted.dray.filling.main", &[], rustix::fs::XattrFlags::empty())?;
+
+        cluster.ctl(&["migrate", task, "--wait"])?;
+        cluster.ctl(&["restart", "locked"])?;
+        wait::until_ok("the files to be back", WAIT_TIMEOUT, || check_locked(cluster, task))
+    })
+}
+
 type TaskCheck = fn(&Cluster, &str) -> Result<()>;
 
 fn check_server(cluster: &Cluster, task: &str) -> Result<()> {
