@@ -50,7 +50,7 @@ pub(crate) struct VdsoThread {
 /// Searches the stacks of frozen processes, whose registers CRIU hasn't changed yet.
 ///
 /// # Errors
-/// Fails if a process that has memory can't be inspected.
+/// Fails if a process that has memory can't be inspected, or if no node could restore a handler.
 pub fn handler_returns(pids: &[i32]) -> io::Result<HandlerReturns> {
     let mut all = HandlerReturns::new();
     let mut budget_bytes = SEARCH_BYTES_MAX;
@@ -109,7 +109,18 @@ fn handler_returns_of(pid: i32, budget_bytes: &mut u64) -> io::Result<BTreeSet<u
         }
     }
 
+    if !addresses.is_empty() && original_vdso(pid)? != Some(vdso.start) {
+        // CRIU omits the vDSO that it has added, so a checkpoint couldn't be restored anywhere.
+        return Err(io::Error::other(
+            "one may return into a vDSO that can't be dumped: try again later, or restart the task",
+        ));
+    }
     Ok(addresses)
+}
+
+fn original_vdso(pid: i32) -> io::Result<Option<u64>> {
+    let auxv = Process::new(pid).and_then(|process| process.auxv()).map_err(io::Error::other)?;
+    Ok(auxv.get(&libc::AT_SYSINFO_EHDR).copied())
 }
 
 fn mappings(pid: i32) -> io::Result<Vec<Range<u64>>> {

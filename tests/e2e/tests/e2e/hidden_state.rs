@@ -118,7 +118,11 @@ fn no_thread_resumes_inside_another_vdso() -> Result<()> {
         }
 
         resume(cluster)?;
-        migrate_twice(cluster)
+        migrate_twice(cluster)?;
+
+        resume(cluster)?;
+        wait_for_step(cluster, "in the added vDSO")?;
+        expect_rollback(cluster, "a vDSO that can't be dumped")
     })
 }
 

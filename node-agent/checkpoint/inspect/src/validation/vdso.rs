@@ -66,8 +66,8 @@ pub(super) fn check(
     // A thread outside of all mappings is in the vDSO of an earlier restore, which CRIU omits.
     require!(
         handlers.get(&pid).is_none_or(|returns| returns.is_disjoint(&stranded)),
-        "a signal handler of process {pid} may return into a vDSO that this kernel lacks: try again later, or \
-         restart the task"
+        "a signal handler of process {pid} may return into a vDSO that this kernel lacks: try again later or on a \
+         node with the same kernel, or restart the task"
     );
     require!(
         stranded.is_empty(),

@@ -1,10 +1,15 @@
-line = next(line for line in open("/proc/self/maps") if "[vdso]" in line)
-vdso = range(*(int(address, 16) for address in line.split()[0].split("-")))
+def vdso_of(pid):
+    line = next(line for line in open(f"/proc/{pid}/maps") if "[vdso]" in line)
+    return range(*(int(address, 16) for address in line.split()[0].split("-")))
 
 
 def spin_on_clock():
-    # A change to the padding of the ELF header makes this the vDSO of another kernel.
-    os.pwrite(os.open("/proc/self/mem", os.O_RDWR), b"x", vdso.start + 15)
+    # Moving a function that isn't used makes this the vDSO of another kernel.
+    vdso = vdso_of("self")
+    getcpu = ctypes.cast(ctypes.CDLL("linux-vdso.so.1")["__vdso_getcpu"], ctypes.c_void_p).value
+    old, new = (struct.pack("Q", offset) for offset in (getcpu - vdso.start, len(vdso) - 32))
+    changed = ctypes.string_at(vdso.start, len(vdso)).replace(old, new)
+    os.pwrite(os.open("/proc/self/mem", os.O_RDWR), changed, vdso.start)
     os.closerange(3, 99)
     while True:
         time.monotonic()
@@ -36,7 +41,7 @@ def stop_inside_vdso(pid):
         os.kill(pid, signal.SIGSTOP)
         os.waitpid(pid, os.WUNTRACED)
         position = open(f"/proc/{pid}/syscall").read().split()[-1]
-        if position != "running" and int(position, 16) in vdso:
+        if position != "running" and int(position, 16) in vdso_of(pid):
             return
         os.kill(pid, signal.SIGCONT)
 
@@ -81,5 +86,10 @@ pause("too much to search")
 os.kill(coroutine, signal.SIGKILL)
 os.waitpid(coroutine, 0)
 pause("migratable")
+
+stop_inside_vdso(children[0])
+os.kill(children[0], signal.SIGUSR1)
+os.kill(children[0], signal.SIGCONT)
+pause("in the added vDSO")
 
 assert os.waitpid(-1, os.WNOHANG) == (0, 0)
