@@ -301,6 +301,24 @@ fn node_cannot_make_itself_a_replica() {
 }
 
 #[test]
+fn retired_replica_is_not_taken_for_the_volume() {
+    let mut live = start();
+    let mut backup = live.clone();
+    apply(&mut live, "db", 1, with_volume());
+    let mut reports = reports(&live);
+
+    let id: dray_model::VolumeId = "old-0/data".parse().unwrap();
+    let dir = dray_model::VolumeDir::new(&id, 1, Epoch(1));
+    for report in reports.values_mut() {
+        report.assignment.volumes.insert(dir.clone(), VolumeAction::Retain);
+        report.volumes.insert(dir.clone(), StoredVolume { size_bytes: 1, modified_ms: 1 });
+    }
+
+    resume(&mut backup, reports).unwrap();
+    assert_eq!(backup.volume(&id), None);
+}
+
+#[test]
 fn confirmation_is_for_the_reports_that_were_shown() {
     let mut state = start();
     let mut reports = reports(&state);

@@ -260,7 +260,10 @@ impl<'a> Adoption<'a> {
 fn is_secondary(report: &Assignment, dir: &VolumeDir) -> bool {
     let incoming = report.owned_and_incoming().flat_map(|task| &task.volumes).any(|one| one.dir == *dir);
     (incoming && !is_mounted(report, dir))
-        || matches!(report.volumes.get(dir), Some(VolumeAction::Discard | VolumeAction::Keep { .. }))
+        || matches!(
+            report.volumes.get(dir),
+            Some(VolumeAction::Discard | VolumeAction::Keep { .. } | VolumeAction::Retain)
+        )
 }
 
 fn is_mounted(report: &Assignment, dir: &VolumeDir) -> bool {
