@@ -473,7 +473,11 @@ impl InvariantChecker {
         if moved {
             return Err(InvariantViolation::RestartedAfterMigration { instance: instance() });
         }
-        if task.is_some_and(|task| task.epoch == start.instance.epoch && task.restore.is_some()) {
+        // A restore that is requested during a start stops this instance, and applies to the next.
+        if task
+            .filter(is_of_task)
+            .is_some_and(|task| task.desired == DesiredState::Run && task.restore.is_some())
+        {
             return Err(InvariantViolation::RestoreSkipped { instance: instance() });
         }
         Ok(())
