@@ -97,8 +97,10 @@ fn replica_summary(volume: &wire::Volume, now_ms: u64) -> String {
         (node, _) if replica.in_sync => format!("{node}, in sync"),
         (node, ms) => format!("{node}, {} old", age(ms, now_ms)),
     });
-    let retired =
-        volume.retired_replica.iter().map(|one| format!("{}, {} old", one.node, age(one.at.ms(), now_ms)));
+    let retired = volume.retired_replica.as_ref().map(|replica| match (&replica.node, replica.at.ms()) {
+        (node, 0) => format!("{node}, missing"),
+        (node, ms) => format!("{node}, {} old", age(ms, now_ms)),
+    });
     let replicas = current.into_iter().chain(retired).collect::<Vec<_>>().join("; ");
     match (volume.replication_error.is_empty(), replicas.is_empty()) {
         (true, _) => replicas,

@@ -129,16 +129,18 @@ pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[Repli
     }
 }
 
-/// Forgets the snapshot of a replica that its node can't find.
+/// Forgets the snapshot of a replica that its node can't find. Its directory isn't discarded, because
+/// the disk may only be unmounted.
 fn give_up(state: &mut State, node: &NodeName, dir: &VolumeDir) {
     let Some(mut volume) = replaceable(state, node, dir).cloned() else { return };
 
-    if let Some(retired) = volume.retired_replica.take_if(|retired| retired.dir == *dir) {
-        state.discard_volume(node, retired.dir);
-    } else {
-        let replica = volume.replica.map(|replica| VolumeReplica { at_ms: None, in_sync: false, ..replica });
-        volume = require_fresh_snapshot(state, Volume { replica, ..volume });
+    for replica in volume.replica.iter_mut().chain(&mut volume.retired_replica) {
+        if replica.dir == *dir {
+            replica.at_ms = None;
+            replica.in_sync = false;
+        }
     }
+    let volume = require_fresh_snapshot(state, volume);
 
     state.warn(&volume.id, "ReplicaMissing", format!("the replica is no longer on the disk of {node}"));
     state.put_volume(volume);

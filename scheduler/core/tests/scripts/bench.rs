@@ -10,7 +10,7 @@ use dray_model::assignment::{
 };
 use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats};
 use dray_model::ids::NodeName;
-use dray_model::migration::{MigrationStats, Milestone, Side, TrackingEngine};
+use dray_model::migration::{DirtyTracking, MigrationStats, Milestone, Side};
 use dray_model::namespace::{NamespaceSpec, Quota};
 use dray_model::node::{Capabilities, NodeInfo};
 use dray_model::object::{ObjectDefinition, ObjectSpec};
@@ -568,13 +568,13 @@ fn node_info(number: u8, args: &ScriptArgs<'_>) -> NodeInfo {
     let disk: MemoryBytes = args.key("disk").unwrap_or("0").parse().unwrap();
     let criu = args.key("criu").unwrap_or("4.2.1").into();
     let listed = |key: &str| args.key(key).into_iter().flat_map(|text| text.split(','));
-    let engines = listed("engines").map(|word| match word {
-        "wp" => TrackingEngine::WriteProtect,
-        "sd" => TrackingEngine::SoftDirty,
-        other => panic!("unknown engine: {other}"),
+    let dirty_tracking = listed("tracking").map(|word| match word {
+        "wp" => DirtyTracking::WriteProtect,
+        "sd" => DirtyTracking::SoftDirty,
+        other => panic!("unknown dirty tracking: {other}"),
     });
     let cpu_features = CpuFeatures { flags: listed("features").map(Into::into).collect(), xsave_bytes: 0 };
-    let engines = engines.collect();
+    let dirty_tracking = dirty_tracking.collect();
     NodeInfo {
         boot_id: String::new(),
         labels: args.labels("labels"),
@@ -589,7 +589,7 @@ fn node_info(number: u8, args: &ScriptArgs<'_>) -> NodeInfo {
         capabilities: Capabilities {
             criu,
             cpus: 4,
-            engines,
+            dirty_tracking,
             cpu_features,
             firewall: args.key("filter") != Some("no"),
             counted: balancing::gpus(args),

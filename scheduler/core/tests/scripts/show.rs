@@ -6,7 +6,7 @@ use dray_model::assignment::{
 };
 use dray_model::condition::Condition;
 use dray_model::job::JobRun;
-use dray_model::migration::{FreezeTrigger, TrackingEngine};
+use dray_model::migration::{DirtyTracking, FreezeTrigger};
 use dray_model::update::Revision;
 use dray_model::{Checkpoint, MemoryBytes, Migration, Task, Volume, Workload};
 use scheduler_core::command::CheckpointRequest;
@@ -267,8 +267,8 @@ pub(crate) fn checkpoint(c: &Checkpoint) -> String {
 fn migration_assignment(m: &MigrationAssignment) -> String {
     let (id, task) = (m.migration, &m.task);
     let mut line = format!("{:?} of {id} {}@{} {:?}{}", m.side, task.task, task.epoch, m.phase, mounts(task));
-    if m.params.engine != TrackingEngine::None {
-        line += &format!(" by {:?}", m.params.engine);
+    if m.params.dirty_tracking != DirtyTracking::None {
+        line += &format!(" by {:?}", m.params.dirty_tracking);
     }
     if m.freeze != FreezeTrigger::WhenReady {
         line += &format!(", freeze: {:?}", m.freeze);
