@@ -217,7 +217,9 @@ impl Replicator {
                 bail!("the replica's node did not send its checksums")
             };
             // The assignment may be outdated, so the replica must be empty too.
-            if let Some(size_bytes) = member.unused_size_bytes.filter(|_| replica.sums.is_empty()) {
+            if let Some(size_bytes) = member.unused_size_bytes
+                && replica.sums.is_empty()
+            {
                 local_volume(machine, &member.dir).ensure_image(size_bytes)?;
             }
             snapshot_input(&self.volumes, &member.dir, replica.sums)

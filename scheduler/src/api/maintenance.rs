@@ -53,11 +53,10 @@ impl MaintenanceService for Api {
         let check = move || {
             let blockers: Vec<_> =
                 nodes.iter().map(|name| blocker(&state, &spec, state.node(name)?, &seen)).collect();
-            let stopped: Vec<_> = nodes
-                .iter()
-                .filter(|_| request.validate_only)
-                .map(|name| stopped_tasks(&state, &spec, name, &seen))
-                .collect();
+            let mut stopped = Vec::new();
+            if request.validate_only {
+                stopped.extend(nodes.iter().map(|name| stopped_tasks(&state, &spec, name, &seen)));
+            }
             (blockers, stopped)
         };
         let (blockers, stopped) =
@@ -65,7 +64,10 @@ impl MaintenanceService for Api {
         let wire::StartMaintenanceRequest { request_id, validate_only, .. } = request;
         // A retry of the request that has started the maintenance finds its first node draining, or down.
         let is_open = self.stale_snapshot().open_maintenance().is_some();
-        if let Some(problem) = blockers.iter().flatten().next().filter(|_| !validate_only && !is_open) {
+        if !validate_only
+            && !is_open
+            && let Some(problem) = blockers.iter().flatten().next()
+        {
             return Err(refusal_status(Refusal::Maintenance { problem: problem.clone() }));
         }
         let mut started = render(&self.write(start, WriteOptions { request_id, validate_only }).await?.0)?;

@@ -308,7 +308,7 @@ impl CriuSession {
         }
 
         let Some((response, fd)) = self.receive()? else { return Err(self.exited_error()) };
-        let Some(notify) = response.notify.as_ref().filter(|_| response.kind() == Kind::Notify) else {
+        let (Kind::Notify, Some(notify)) = (response.kind(), &response.notify) else {
             return Ok(CriuProgress::Done(response));
         };
 
