@@ -31,7 +31,7 @@ impl ApiObject for wire::Migration {
                 "DURATION",
                 "AGE",
             ],
-            wide_columns: &["ENGINE", "DIRTY", "THROTTLE", "MEMORY", "GROUP", "EPOCH", "REASON", "FAILURE"],
+            wide_columns: &["TRACKING", "DIRTY", "THROTTLE", "MEMORY", "GROUP", "EPOCH", "REASON", "FAILURE"],
             related: &[ObjectKind::Event],
             max_listed: 10,
             delete: None,
@@ -60,7 +60,7 @@ impl ApiObject for wire::Migration {
             age(self.history.first().map_or(0, |time| time.at.ms()), now_ms),
         ];
         let more = vec![
-            enum_name::of(self.params.unwrap_or_default().engine()),
+            enum_name::of(self.params.unwrap_or_default().dirty_tracking()),
             per_second(progress.dirty_bytes_per_second),
             percent(progress.throttle_percent.max(self.throttle_percent)),
             if_known(self.memory_bytes, bytes),

@@ -26,12 +26,12 @@ pub(crate) fn title(word: impl AsRef<str>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dray_proto::v1::{MigrationMode, MigrationPhase, TaskPhase, TrackingEngine};
+    use dray_proto::v1::{DirtyTracking, MigrationMode, MigrationPhase, TaskPhase};
 
     #[test]
     fn names_follow_the_manifest_and_kubectl() {
         assert_eq!(of(MigrationPhase::PreCopy), "preCopy");
-        assert_eq!(of(TrackingEngine::SoftDirty), "softDirty");
+        assert_eq!(of(DirtyTracking::SoftDirty), "softDirty");
         assert_eq!(of(TaskPhase::Unspecified), "unknown");
         assert_eq!(title(of(TaskPhase::BackOff)), "BackOff");
         assert_eq!(of(MigrationMode::Stopcopy), "stopcopy");

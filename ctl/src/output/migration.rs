@@ -39,7 +39,7 @@ pub(crate) fn is_in_postcopy(migration: &wire::Migration) -> bool {
     let postcopy_enabled =
         params.mode() == wire::MigrationMode::Postcopy || params.on_timeout() == wire::OnTimeout::Postcopy;
     let tracks_memory =
-        !matches!(params.engine(), wire::TrackingEngine::None | wire::TrackingEngine::Unspecified);
+        !matches!(params.dirty_tracking(), wire::DirtyTracking::None | wire::DirtyTracking::Unspecified);
     migration.phase() == MigrationPhase::Resumed && postcopy_enabled && tracks_memory
 }
 
@@ -48,7 +48,7 @@ pub(crate) fn format_params(params: &wire::MigrationParams) -> String {
     let (timeout, on_timeout) = (manifest_duration(params.timeout.ms()), params.on_timeout());
     join_known([
         format!("mode {}", enum_name::of(params.mode())),
-        format!("engine {}", enum_name::of(params.engine())),
+        format!("dirty tracking {}", enum_name::of(params.dirty_tracking())),
         format!("downtime budget {}", manifest_duration(params.downtime_budget.ms())),
         if_known(params.max_downtime.ms(), |ms| format!("at most {}", manifest_duration(ms))),
         format!("timeout {timeout}, then {}", enum_name::of(on_timeout)),

@@ -158,7 +158,7 @@ fn node() -> wire::Node {
 fn params() -> wire::MigrationParams {
     wire::MigrationParams {
         mode: wire::MigrationMode::Auto.into(),
-        engine: wire::TrackingEngine::WriteProtect.into(),
+        dirty_tracking: wire::DirtyTracking::WriteProtect.into(),
         downtime_budget: from_ms(100),
         max_downtime: None,
         allow_file_renumbering: false,

@@ -29,7 +29,7 @@ pub use checkpoint_process::checksums::{Checksums, ContentsDiffer};
 pub use checkpoint_process::error::chain;
 pub use criu::Criu;
 pub use criu::SharedNamespaces;
-pub use dirty::{DirtyPageTracker, TrackingEngine, read_pages};
+pub use dirty::{DirtyPageTracker, DirtyTracking, read_pages};
 pub use dump::{DumpSpec, FrozenDump, HeldDump, PostDumpAction, PreparedDump};
 pub use exclude::ExcludedMemory;
 pub use freezer::Freezer;

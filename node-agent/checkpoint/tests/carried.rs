@@ -18,8 +18,8 @@ use container_checkpoint::criu::session::{CriuEvent, HookRefusal};
 use container_checkpoint::dirty::{PageBatch, PageReadOutcome, ProcessScan};
 use container_checkpoint::pager::{Pager, PagerReport};
 use container_checkpoint::{
-    DirtyPageTracker, ExcludedMemory, PageStore, PageStoreError, PostDumpAction, Ranges, RestoredContainer,
-    SealedStore, Span, TrackingEngine, read_pages,
+    DirtyPageTracker, DirtyTracking, ExcludedMemory, PageStore, PageStoreError, PostDumpAction, Ranges,
+    RestoredContainer, SealedStore, Span, read_pages,
 };
 use fixture::{Container, TEST_TIMEOUT, holding, workload};
 
@@ -185,7 +185,7 @@ fn restores_container_after_precopy() {
 fn precopy_and_restore(container: &mut Container) -> [u64; 2] {
     container.rounds.next();
     let tracker =
-        DirtyPageTracker::new(TrackingEngine::detect(), container.freezer()).with_files(Default::default());
+        DirtyPageTracker::new(DirtyTracking::detect(), container.freezer()).with_files(Default::default());
     let mut copy = PreCopy { tracker, store: new_store(), stored: BTreeMap::new() };
     let (_, first) = copy.round(false);
     for _ in 0..3 {

@@ -17,7 +17,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use container_checkpoint::dirty::{MemoryScan, PageBatch, ProcessScan};
-use container_checkpoint::{DirtyPageTracker, PAGE_BYTES, Ranges, Span, TrackingEngine, read_pages};
+use container_checkpoint::{DirtyPageTracker, DirtyTracking, PAGE_BYTES, Ranges, Span, read_pages};
 use program::{Cgroup, TestProcess, print_line, role};
 
 /// Not a test: the entry point when this binary runs as the tracked process.
@@ -165,7 +165,7 @@ fn reports_only_written_pages_as_dirty() {
     let cgroup = Cgroup::make();
     cgroup.take(&program);
     let start: u64 = program.line().parse().expect("an address");
-    let mut tracker = DirtyPageTracker::new(TrackingEngine::detect(), cgroup.0.clone());
+    let mut tracker = DirtyPageTracker::new(DirtyTracking::detect(), cgroup.0.clone());
     let first = tracker.scan().expect("scan").processes.remove(0);
     let all: Vec<u64> = (0..32).collect();
     assert_eq!(
@@ -206,7 +206,7 @@ fn reports_remapped_pages_as_dirty() {
     let cgroup = Cgroup::make();
     cgroup.take(&program);
     let start: u64 = program.line().parse().expect("an address");
-    let mut tracker = DirtyPageTracker::new(TrackingEngine::detect(), cgroup.0.clone());
+    let mut tracker = DirtyPageTracker::new(DirtyTracking::detect(), cgroup.0.clone());
     tracker.scan().expect("scan");
     tracker.scan().expect("scan");
     program.send_line("move");
@@ -220,19 +220,19 @@ fn reports_remapped_pages_as_dirty() {
 
 #[test]
 fn target_matches_frozen_memory() {
-    track_and_compare(TrackingEngine::detect(), 40, "mutate");
+    track_and_compare(DirtyTracking::detect(), 40, "mutate");
 }
 
 #[test]
 fn target_matches_frozen_memory_with_direct_io() {
-    track_and_compare(TrackingEngine::detect(), 40, "direct");
+    track_and_compare(DirtyTracking::detect(), 40, "direct");
 }
 
 /// Most of the processes that wrote to the shared memory have exited by the freeze, or never mapped it.
 #[test]
 fn target_matches_frozen_shared_memory() {
-    track_and_compare(TrackingEngine::detect(), 40, "share");
-    track_and_compare(TrackingEngine::None, 10, "share");
+    track_and_compare(DirtyTracking::detect(), 40, "share");
+    track_and_compare(DirtyTracking::None, 10, "share");
 }
 
 #[test]
@@ -241,7 +241,7 @@ fn holes_in_shared_memory_cost_nothing() {
     let program = TestProcess::start("sparse");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
-    let mut tracker = DirtyPageTracker::new(TrackingEngine::detect(), cgroup.0.clone());
+    let mut tracker = DirtyPageTracker::new(DirtyTracking::detect(), cgroup.0.clone());
     let before = peak_kib().expect("a peak");
     let scan = tracker.scan().expect("scan");
     Target::default().apply(&scan, &mut tracker, false);
@@ -259,7 +259,7 @@ fn direct_io_pages_stay_dirty_for_a_while() {
     let mut program = TestProcess::start("direct-once");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
-    let mut tracker = DirtyPageTracker::new(TrackingEngine::detect(), cgroup.0.clone());
+    let mut tracker = DirtyPageTracker::new(DirtyTracking::detect(), cgroup.0.clone());
     let mut scan = || {
         let started = Instant::now();
         let found = tracker.scan().expect("scan").processes.remove(0);
@@ -285,7 +285,7 @@ fn soft_dirty_scan_resumes_all_threads() {
     let program = TestProcess::start("mutate");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
-    let mut tracker = DirtyPageTracker::new(TrackingEngine::SoftDirty, cgroup.0.clone());
+    let mut tracker = DirtyPageTracker::new(DirtyTracking::SoftDirty, cgroup.0.clone());
     for _ in 0..20 {
         tracker.scan().expect("scan");
         thread::sleep(Duration::from_millis(2));
@@ -318,7 +318,7 @@ fn unstoppable_thread_delays_scan_only_briefly() {
     let program = TestProcess::start("blocked");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
-    let mut tracker = DirtyPageTracker::new(TrackingEngine::SoftDirty, cgroup.0.clone());
+    let mut tracker = DirtyPageTracker::new(DirtyTracking::SoftDirty, cgroup.0.clone());
     tracker.scan().expect("scan");
     let scan = || {
         let started = Instant::now();
@@ -332,12 +332,12 @@ fn unstoppable_thread_delays_scan_only_briefly() {
 
 #[test]
 fn target_matches_without_dirty_tracking() {
-    track_and_compare(TrackingEngine::None, 10, "mutate");
+    track_and_compare(DirtyTracking::None, 10, "mutate");
 }
 
 /// Scans a process running `role` for several rounds, and compares the target's copy with its memory at every
 /// freeze.
-fn track_and_compare(engine: TrackingEngine, rounds: u32, role: &str) {
+fn track_and_compare(engine: DirtyTracking, rounds: u32, role: &str) {
     let program = TestProcess::start(role);
     let cgroup = Cgroup::make();
     cgroup.take(&program);

@@ -4,10 +4,10 @@ use super::config::Config;
 use super::limits::NodeLimits;
 use crate::files::PathContext as _;
 use anyhow::{Context, Result};
-use container_checkpoint::dirty::TrackingEngine as Tracking;
+use container_checkpoint::dirty::DirtyTracking as Tracking;
 use container_checkpoint::preflight::cpu;
 use dray_model::CpuFeatures;
-use dray_model::migration::TrackingEngine;
+use dray_model::migration::DirtyTracking;
 use dray_model::node::COMMON_SETTINGS;
 use dray_model::node::{Capabilities, NodeInfo};
 use dray_model::resources::ResourceAmounts;
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// Describes this node: capacity, software versions and supported dirty-page tracking engines. `criu` is the
+/// Describes this node: capacity, software versions and supported dirty-page tracking methods. `criu` is the
 /// CRIU version, or empty if no usable CRIU is installed.
 pub(crate) fn about(config: &Config, bounds: &NodeLimits, criu: &str, cgroup: &str) -> Result<NodeInfo> {
     let cpus = std::thread::available_parallelism().context("failed to count CPUs")?.get();
@@ -43,7 +43,7 @@ pub(crate) fn about(config: &Config, bounds: &NodeLimits, criu: &str, cgroup: &s
             cgroup: cgroup.into(),
             agent_version: env!("CARGO_PKG_VERSION").into(),
             cpus: u32::try_from(cpus).unwrap_or(u32::MAX),
-            engines: engines(criu),
+            dirty_tracking: dirty_tracking(criu),
             cpu_features: cpu_features(),
             host_paths: config.host_paths.iter().map(|offer| (offer.path.clone(), false)).collect(),
             shares: BTreeMap::new(),
@@ -72,14 +72,14 @@ fn has_firewall() -> bool {
     checked.is_ok()
 }
 
-/// The dirty-page tracking engines that a migration to or from this node may negotiate. As a target, the node
-/// accepts memory tracked by any engine. As a source, it uses the best one it has.
-fn engines(criu: &str) -> BTreeSet<TrackingEngine> {
+/// The dirty-page tracking methods that a migration to or from this node may negotiate. As a target, the node
+/// accepts memory tracked by any method. As a source, it uses the best one it has.
+fn dirty_tracking(criu: &str) -> BTreeSet<DirtyTracking> {
     match Tracking::detect() {
         // Migration requires CRIU.
         _ if criu.is_empty() => BTreeSet::new(),
-        Tracking::WriteProtect => BTreeSet::from([TrackingEngine::WriteProtect, TrackingEngine::SoftDirty]),
-        Tracking::SoftDirty => BTreeSet::from([TrackingEngine::SoftDirty]),
+        Tracking::WriteProtect => BTreeSet::from([DirtyTracking::WriteProtect, DirtyTracking::SoftDirty]),
+        Tracking::SoftDirty => BTreeSet::from([DirtyTracking::SoftDirty]),
         Tracking::None => BTreeSet::new(),
     }
 }

@@ -13,7 +13,7 @@ use container_checkpoint::{HeldDump, PostDumpAction};
 use container_network::IncomingBuffer;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
-use dray_model::migration::{Side, TrackingEngine};
+use dray_model::migration::{DirtyTracking, Side};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -161,7 +161,7 @@ pub(super) async fn thaw_volumes(volumes: Vec<container_volume::VolumeFreezeGuar
 /// Records how long a migration kept a task frozen, to estimate future freeze times. Freezes in which CRIU
 /// dumped all memory are not representative and are skipped.
 fn record_freeze_cost(source: &MigrationSource, id: &InstanceId, cost: FreezeCost) {
-    if outgoing(source, id).is_some_and(|migration| migration.params.engine != TrackingEngine::None) {
+    if outgoing(source, id).is_some_and(|migration| migration.params.dirty_tracking != DirtyTracking::None) {
         let took = cost.since.elapsed().saturating_sub(cost.waited);
         source.history.record_freeze(&id.task, &cost.counts, took);
     }

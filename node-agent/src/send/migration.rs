@@ -30,7 +30,7 @@ use agent_core::InstanceEvent;
 use agent_core::connections::ConnectionScaler;
 use agent_core::converge::{PrecopyController, PrecopyPolicy};
 use anyhow::{Context as _, Result, anyhow};
-use container_checkpoint::dirty::{DirtyPageTracker, TrackingEngine};
+use container_checkpoint::dirty::{DirtyPageTracker, DirtyTracking};
 use container_checkpoint::verify::VerifyMode;
 use dray_linux::clock::unix_ms;
 use dray_model::NodeName;
@@ -245,7 +245,8 @@ impl OutgoingTransfer<'_> {
 
     fn open_senders(&self) -> Result<RemainingState> {
         Ok(RemainingState {
-            memory: engine(self.request.params).map(|engine| self.memory_sender(engine)),
+            memory: dirty_tracking(self.request.params)
+                .map(|dirty_tracking| self.memory_sender(dirty_tracking)),
             postcopy_threshold_bytes: None,
             trees: FileSender::open(self.source, self.id, &self.candidate, &self.stream)?,
         })
@@ -299,9 +300,9 @@ impl OutgoingTransfer<'_> {
     }
 
     /// Tracks the dirty pages of every container of the task.
-    fn memory_sender(&self, engine: TrackingEngine) -> MemorySender {
+    fn memory_sender(&self, dirty_tracking: DirtyTracking) -> MemorySender {
         let trackers = self.candidate.all().map(|container| {
-            let tracker = DirtyPageTracker::new(engine, container.spec.freezer.clone());
+            let tracker = DirtyPageTracker::new(dirty_tracking, container.spec.freezer.clone());
             let tracker = if self.request.migration.is_some() {
                 tracker.with_files(container.mount_points())
             } else {
@@ -442,13 +443,13 @@ impl OutgoingTransfer<'_> {
     }
 }
 
-/// Selects the dirty page tracking engine, or `None` if the CRIU images contain all memory. The migration
+/// Selects the dirty page tracking method, or `None` if the CRIU images contain all memory. The migration
 /// parameters only determine whether memory is sent as pages; the source picks the tracking method itself.
-fn engine(params: MigrationParams) -> Option<TrackingEngine> {
-    use dray_model::migration::TrackingEngine as ModelEngine;
-    match params.engine {
-        ModelEngine::WriteProtect | ModelEngine::SoftDirty => Some(TrackingEngine::detect()),
-        ModelEngine::None => None,
+fn dirty_tracking(params: MigrationParams) -> Option<DirtyTracking> {
+    use dray_model::migration::DirtyTracking as ModelTracking;
+    match params.dirty_tracking {
+        ModelTracking::WriteProtect | ModelTracking::SoftDirty => Some(DirtyTracking::detect()),
+        ModelTracking::None => None,
     }
 }
 

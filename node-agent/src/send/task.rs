@@ -19,7 +19,7 @@ use container_runtime::{Adopted, Container, MountBacking, ShimState};
 use dray_linux::mount_view::MountView;
 use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
-use dray_model::migration::{MigrationParams, TrackingEngine};
+use dray_model::migration::{DirtyTracking, MigrationParams};
 use dray_model::spec::{HostPath, Verification};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -246,7 +246,7 @@ impl DumpCandidate {
         let memory_bytes = needs.memory_bytes.saturating_add(self.files.tmpfs_bytes);
         let needs = TargetRequirements {
             memory_bytes,
-            checkpoint_bytes: checkpoint_bytes(&self.report, params.engine),
+            checkpoint_bytes: checkpoint_bytes(&self.report, params.dirty_tracking),
             first_id: machine.config.first_id,
             ..needs
         };
@@ -320,7 +320,8 @@ impl DumpCandidate {
 
     /// Returns all source-side blockers that prevent migrating the task.
     pub(crate) fn blockers(&self, machine: &Machine, params: MigrationParams) -> Result<Vec<Blocker>> {
-        let (needed, available) = (checkpoint_bytes(&self.report, params.engine), dump_free_bytes(machine)?);
+        let (needed, available) =
+            (checkpoint_bytes(&self.report, params.dirty_tracking), dump_free_bytes(machine)?);
         let no_space = (needed > available).then_some(Blocker::SourceRunDirFull { needed, available });
         Ok(self.report.blockers.iter().cloned().chain(no_space).collect())
     }
@@ -344,10 +345,10 @@ pub(super) fn ensure_no_blockers(blockers: &[Blocker]) -> Result<()> {
 
 /// Estimates the size of a task's CRIU images: the memory that the node agent doesn't transfer itself, plus a
 /// per-process overhead.
-fn checkpoint_bytes(report: &PreflightReport, engine: TrackingEngine) -> u64 {
-    let memory = match engine {
-        TrackingEngine::WriteProtect | TrackingEngine::SoftDirty => 0,
-        TrackingEngine::None => report.resident_bytes + report.huge_bytes + report.deleted_bytes,
+fn checkpoint_bytes(report: &PreflightReport, dirty_tracking: DirtyTracking) -> u64 {
+    let memory = match dirty_tracking {
+        DirtyTracking::WriteProtect | DirtyTracking::SoftDirty => 0,
+        DirtyTracking::None => report.resident_bytes + report.huge_bytes + report.deleted_bytes,
     };
     memory + report.ghost_bytes + PER_PROCESS_IMAGE_BYTES * report.counts.processes
 }
@@ -367,12 +368,9 @@ mod tests {
             ghost_bytes: 300,
             ..PreflightReport::default()
         };
+        assert_eq!(checkpoint_bytes(&report, DirtyTracking::WriteProtect), 300 + 2 * PER_PROCESS_IMAGE_BYTES);
         assert_eq!(
-            checkpoint_bytes(&report, TrackingEngine::WriteProtect),
-            300 + 2 * PER_PROCESS_IMAGE_BYTES
-        );
-        assert_eq!(
-            checkpoint_bytes(&report, TrackingEngine::None),
+            checkpoint_bytes(&report, DirtyTracking::None),
             (1 << 30) + 370 + 2 * PER_PROCESS_IMAGE_BYTES
         );
     }

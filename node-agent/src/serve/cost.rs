@@ -15,7 +15,7 @@ use crate::send::PastCosts;
 use agent_core::converge::ASSUMED_BANDWIDTH;
 use agent_core::rate::time;
 use container_checkpoint::preflight::PreflightReport;
-use dray_model::migration::{MigrationParams, TrackingEngine};
+use dray_model::migration::{DirtyTracking, MigrationParams};
 use dray_proto::time::from_us;
 use dray_proto::v1::MigrationEstimate;
 
@@ -46,11 +46,11 @@ pub(super) fn estimate(
     let memory = report.resident_bytes;
     let shared = report.shared_bytes.min(memory);
     // The bytes sent before the freeze, sent during the freeze, and checked for changes during the freeze.
-    let (running, frozen, compared) = match (params.mode.has_precopy(), params.engine) {
-        (true, TrackingEngine::SoftDirty | TrackingEngine::WriteProtect) => {
+    let (running, frozen, compared) = match (params.mode.has_precopy(), params.dirty_tracking) {
+        (true, DirtyTracking::SoftDirty | DirtyTracking::WriteProtect) => {
             (memory.saturating_add(files_bytes), 0, shared)
         }
-        (true, TrackingEngine::None) => (files_bytes, memory, 0),
+        (true, DirtyTracking::None) => (files_bytes, memory, 0),
         (false, _) => (0, memory.saturating_add(files_bytes), 0),
     };
     let time_us = |bytes, rate| micros(time(bytes, rate));
@@ -80,7 +80,7 @@ mod tests {
     /// Checks the estimate for a task with 90 MB of private memory, 10 MB of shared memory and 20 MB of
     /// files, on a 100 MB/s link.
     #[track_caller]
-    fn check(mode: MigrationMode, engine: TrackingEngine, precopy_ms: u64, freeze_ms: u64) {
+    fn check(mode: MigrationMode, dirty_tracking: DirtyTracking, precopy_ms: u64, freeze_ms: u64) {
         let report = PreflightReport {
             blockers: Vec::new(),
             resident_bytes: 100 * MB,
@@ -92,7 +92,7 @@ mod tests {
         };
         let params = MigrationParams {
             mode,
-            engine,
+            dirty_tracking,
             downtime_budget_ms: 100,
             max_downtime_ms: None,
             allow_file_renumbering: false,
@@ -105,22 +105,22 @@ mod tests {
         let way = EstimateInputs { params, known, node_limit: Some(25 * MB) };
         let found = estimate(&report, 20 * MB, &way);
         let found = (found.precopy.ms(), found.freeze.ms(), found.bandwidth_bytes_per_second);
-        assert_eq!(found, (precopy_ms, freeze_ms, 25 * MB), "{mode:?} {engine:?}");
+        assert_eq!(found, (precopy_ms, freeze_ms, 25 * MB), "{mode:?} {dirty_tracking:?}");
     }
 
     #[test]
     fn precopy_freeze_covers_shared_memory_comparison() {
-        check(MigrationMode::Auto, TrackingEngine::WriteProtect, 4800, 42);
-        check(MigrationMode::PostCopy, TrackingEngine::SoftDirty, 4800, 42);
+        check(MigrationMode::Auto, DirtyTracking::WriteProtect, 4800, 42);
+        check(MigrationMode::PostCopy, DirtyTracking::SoftDirty, 4800, 42);
     }
 
     #[test]
     fn without_tracking_memory_is_sent_while_frozen() {
-        check(MigrationMode::Auto, TrackingEngine::None, 800, 1040);
+        check(MigrationMode::Auto, DirtyTracking::None, 800, 1040);
     }
 
     #[test]
     fn stop_and_copy_sends_nothing_before_freeze() {
-        check(MigrationMode::StopCopy, TrackingEngine::None, 0, 1240);
+        check(MigrationMode::StopCopy, DirtyTracking::None, 0, 1240);
     }
 }

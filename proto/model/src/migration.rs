@@ -12,7 +12,7 @@
 mod params;
 mod stats;
 
-pub use params::{FreezeTrigger, MigrationParams, TrackingEngine, predicted_freeze_limit_ms};
+pub use params::{DirtyTracking, FreezeTrigger, MigrationParams, predicted_freeze_limit_ms};
 pub use stats::{MigrationStats, MigrationStep, PreCopyRound, TransferBytes, TransferStatus};
 
 use crate::ids::{Epoch, GroupId, MigrationId, NodeName, TaskId};

@@ -2,7 +2,7 @@
 
 use crate::cpu::CpuFeatures;
 use crate::ids::{NodeName, TaskId};
-use crate::migration::TrackingEngine;
+use crate::migration::DirtyTracking;
 use crate::node_probe::{NodeFault, NodeProbe};
 use crate::placement::CountedResources;
 use crate::resources::ResourceAmounts;
@@ -228,8 +228,8 @@ pub struct Capabilities {
     pub agent_version: String,
     /// Number of CPUs.
     pub cpus: u32,
-    /// The dirty page tracking engines that the node supports as a migration source and target.
-    pub engines: BTreeSet<TrackingEngine>,
+    /// The dirty page tracking methods that the node supports as a migration source and target.
+    pub dirty_tracking: BTreeSet<DirtyTracking>,
     pub cpu_features: CpuFeatures,
     /// The host directories that containers may mount. The value is true if the directory has the same
     /// contents on all nodes that offer it.

@@ -47,7 +47,7 @@ enums! {
         Requested, Reserved, Prepared, PreCopy, Converged, Frozen, Restored, Committed, Resumed, Filled, Cleaned, Aborted
     }
     migration::Side = v1::Side { Source, Target }
-    migration::TrackingEngine = v1::TrackingEngine { None, SoftDirty, WriteProtect }
+    migration::DirtyTracking = v1::DirtyTracking { None, SoftDirty, WriteProtect }
     node::Liveness = v1::Liveness { Ready, Lost }
     secret::OnChange = v1::OnChange { Restart, Update }
     secret::PutMode = v1::PutMode { Replace, Merge, Create }

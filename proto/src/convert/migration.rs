@@ -13,7 +13,7 @@ impl From<MigrationParams> for wire::MigrationParams {
     fn from(params: MigrationParams) -> Self {
         wire::MigrationParams {
             mode: wire::MigrationMode::from(params.mode).into(),
-            engine: wire::TrackingEngine::from(params.engine).into(),
+            dirty_tracking: wire::DirtyTracking::from(params.dirty_tracking).into(),
             downtime_budget: from_ms(params.downtime_budget_ms),
             max_downtime: params.max_downtime_ms.and_then(from_ms),
             timeout: from_ms(params.timeout_ms),
@@ -30,7 +30,10 @@ impl TryFrom<wire::MigrationParams> for MigrationParams {
     fn try_from(params: wire::MigrationParams) -> Result<Self, ValidationError> {
         Ok(MigrationParams {
             mode: enumerated::<wire::MigrationMode, _>(params.mode, "params.mode")?,
-            engine: enumerated::<wire::TrackingEngine, _>(params.engine, "params.engine")?,
+            dirty_tracking: enumerated::<wire::DirtyTracking, _>(
+                params.dirty_tracking,
+                "params.dirty_tracking",
+            )?,
             downtime_budget_ms: params.downtime_budget.ms(),
             max_downtime_ms: if_set(params.max_downtime.ms()),
             timeout_ms: params.timeout.ms(),

@@ -55,7 +55,11 @@ impl From<Capabilities> for wire::NodeCapabilities {
             cgroup: c.cgroup,
             agent_version: c.agent_version,
             cpus: c.cpus,
-            engines: c.engines.into_iter().map(|engine| wire::TrackingEngine::from(engine).into()).collect(),
+            dirty_tracking: c
+                .dirty_tracking
+                .into_iter()
+                .map(|dirty_tracking| wire::DirtyTracking::from(dirty_tracking).into())
+                .collect(),
             cpu_features: c.cpu_features.flags.into_iter().collect(),
             cpu_xsave_bytes: c.cpu_features.xsave_bytes,
             host_paths: c.host_paths,
@@ -71,12 +75,15 @@ impl From<Capabilities> for wire::NodeCapabilities {
     }
 }
 
-/// Converts a node's capabilities from protobuf. Drops dirty page tracking engines that this binary does not
+/// Converts a node's capabilities from protobuf. Drops dirty page tracking methods that this binary does not
 /// know, because it could not select them anyway.
 impl From<wire::NodeCapabilities> for Capabilities {
     fn from(c: wire::NodeCapabilities) -> Self {
         Capabilities {
-            engines: c.engines().filter_map(|engine| engine.try_into().ok()).collect(),
+            dirty_tracking: c
+                .dirty_tracking()
+                .filter_map(|dirty_tracking| dirty_tracking.try_into().ok())
+                .collect(),
             kernel: c.kernel,
             criu: c.criu,
             cgroup: c.cgroup,

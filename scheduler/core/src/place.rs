@@ -26,7 +26,7 @@ pub use draining::{DrainMethod, DrainPlan, plan_drain};
 pub use migration::{FeasibleMigration, MigrationRequest, can_migrate, check_migration, choose_targets};
 pub(crate) use migration::{TargetSelection, check_migrations, migration_constraints};
 pub(crate) use migration::{check_allowed, check_preflight};
-pub(crate) use params::{best_engine, checkpoint_params};
+pub(crate) use params::{best_tracking, checkpoint_params};
 pub(crate) use ranking::Ranking;
 pub(crate) use shortage::{capacity_warning, rule_warnings};
 pub use snapshot::ClusterSnapshot;

@@ -96,7 +96,7 @@ fn register(number: u8) -> Command {
         "peer_address": format!("10.77.0.{number}:7002"), "underlay_ip": format!("10.77.0.{number}"),
         "capabilities": {
             "kernel": "", "criu": "4", "cgroup": "v2", "agent_version": "1", "cpus": 1,
-            "engines": [], "cpu_features": {"flags": [], "xsave_bytes": 0},
+            "dirty_tracking": [], "cpu_features": {"flags": [], "xsave_bytes": 0},
         },
     });
     let name = format!("node-{number}").parse().unwrap();

@@ -23,9 +23,9 @@ pub(crate) async fn with_two_nodes() -> (TestCluster, FakeAgent, FakeAgent) {
 /// Like `with_two_nodes`, with a custom `Hello` for the source node.
 async fn with_source(lab: TestCluster, source: internal::Hello) -> (TestCluster, FakeAgent, FakeAgent) {
     let able = |hello: internal::Hello| {
-        let engines = vec![wire::TrackingEngine::WriteProtect.into()];
+        let dirty_tracking = vec![wire::DirtyTracking::WriteProtect.into()];
         let capabilities =
-            wire::NodeCapabilities { engines, ..hello.capabilities.clone().unwrap_or_default() };
+            wire::NodeCapabilities { dirty_tracking, ..hello.capabilities.clone().unwrap_or_default() };
         internal::Hello { capabilities: Some(capabilities), ..hello }
     };
     let mut source = FakeAgent::attach_with(&lab, able(source)).await;
@@ -91,7 +91,10 @@ async fn preflight_combines_scheduler_and_source_findings() {
     }
     let params = answer.params.unwrap();
     assert_eq!((answer.source.as_str(), answer.target.as_str()), ("node-1", "node-2"));
-    assert_eq!((params.engine(), params.downtime_budget.ms()), (wire::TrackingEngine::WriteProtect, 70));
+    assert_eq!(
+        (params.dirty_tracking(), params.downtime_budget.ms()),
+        (wire::DirtyTracking::WriteProtect, 70)
+    );
     assert_eq!(answer.findings[0].message, "a debugger is attached");
     assert_eq!(answer.estimate.unwrap().memory_bytes, 4096);
     let blocked = wire::PreflightMigrationRequest { target: "node-1".into(), ..preflight() };

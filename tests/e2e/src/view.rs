@@ -189,9 +189,10 @@ pub struct CheckpointFile {
 
 /// The parameters of a migration.
 #[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct MigrationParams {
     /// The dirty-page tracking mechanism: `writeProtect`, `softDirty` or `none`.
-    pub engine: String,
+    pub dirty_tracking: String,
 }
 
 /// One pre-copy round.

@@ -3,7 +3,7 @@
 //! usage, not demand. Migrations are instantaneous.
 
 use dray_model::assignment::{MigrationReport, TaskReport};
-use dray_model::migration::{Milestone, Side, TrackingEngine};
+use dray_model::migration::{DirtyTracking, Milestone, Side};
 use dray_model::node::{Capabilities, NodeInfo};
 use dray_model::placement::CountedResources;
 use dray_model::resources::ResourceAmounts;
@@ -65,14 +65,19 @@ impl ClusterModel {
     pub fn add_node(&mut self, cpu_millis: u64, memory_bytes: u64, counted: CountedResources) {
         let index = self.state.nodes().len();
         let ip = Ipv4Addr::from(0xC612_0000 + u32::try_from(index).expect("few nodes"));
-        let engines = [TrackingEngine::WriteProtect].into();
+        let dirty_tracking = [DirtyTracking::WriteProtect].into();
         let about = NodeInfo {
             boot_id: "1".into(),
             labels: [("zone".into(), format!("z{}", index % 3))].into(),
             capacity: ResourceAmounts { cpu_millis, memory_bytes, pids: 1 << 20, disk_bytes: 0 },
             peer_address: SocketAddr::from((ip, 7100)),
             underlay_ip: ip,
-            capabilities: Capabilities { criu: "4.2.1".into(), engines, counted, ..Capabilities::default() },
+            capabilities: Capabilities {
+                criu: "4.2.1".into(),
+                dirty_tracking,
+                counted,
+                ..Capabilities::default()
+            },
         };
         self.must(Op::RegisterNode { name: node_name(index), info: Box::new(about) });
         if index == 0 {

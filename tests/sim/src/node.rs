@@ -28,7 +28,7 @@ use dray_model::assignment::{
     Assignment, AssignmentDiff, CheckpointReport, MigrationReport, ReplicaReport, TaskReport,
 };
 use dray_model::ids::{CheckpointName, InstanceId, MigrationId, NodeName};
-use dray_model::migration::{MigrationStats, Side, TrackingEngine};
+use dray_model::migration::{DirtyTracking, MigrationStats, Side};
 use dray_model::node::{Capabilities, NodeInfo};
 use dray_model::resources::ResourceAmounts;
 use dray_model::spec::Labels;
@@ -504,8 +504,8 @@ impl Node {
         let network = u32::from(Ipv4Addr::new(10, 77, 0, 0));
         let underlay_ip = Ipv4Addr::from(network + u32::try_from(self.id).unwrap_or_default());
         // One node in four has no dirty page tracking, and falls back to stop-and-copy.
-        let engines =
-            (!self.id.is_multiple_of(4)).then_some(TrackingEngine::WriteProtect).into_iter().collect();
+        let dirty_tracking =
+            (!self.id.is_multiple_of(4)).then_some(DirtyTracking::WriteProtect).into_iter().collect();
         // One in three isn't on the network of the floating IPs.
         let lan = if self.id % 3 == 2 { None } else { "10.78.0.1/16".parse().ok() };
         NodeInfo {
@@ -522,7 +522,7 @@ impl Node {
             capabilities: Capabilities {
                 criu: "4.2.1".into(),
                 cpus: 4,
-                engines,
+                dirty_tracking,
                 firewall: true,
                 addresses: lan.into_iter().collect(),
                 ..Capabilities::default()

@@ -179,7 +179,11 @@ fn drains(lab: &mut VmTestEnv) -> Result<String> {
 /// kernel supports.
 pub(crate) fn check_precopy(migration: &Migration) -> Result<()> {
     let Migration { params, rounds, memory_bytes, frozen_bytes, .. } = migration;
-    ensure!(params.engine == "softDirty", "expected softDirty page tracking, got {}", params.engine);
+    ensure!(
+        params.dirty_tracking == "softDirty",
+        "expected softDirty page tracking, got {}",
+        params.dirty_tracking
+    );
     let first = rounds.first().context("migration had no pre-copy round")?;
     ensure!(
         *memory_bytes > u64::from(KEYS) * 1000,

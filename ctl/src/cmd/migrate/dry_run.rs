@@ -10,8 +10,8 @@ use dray_client::{Client, RetryPolicy};
 use dray_proto::time::WireTime;
 use dray_proto::v1::migration_service_client::MigrationServiceClient;
 use dray_proto::v1::{
-    MigrationEstimate, MigrationParams, PreflightMigrationRequest, PreflightMigrationResponse, Severity,
-    TrackingEngine,
+    DirtyTracking, MigrationEstimate, MigrationParams, PreflightMigrationRequest, PreflightMigrationResponse,
+    Severity,
 };
 use std::process::ExitCode;
 use std::time::Duration;
@@ -118,7 +118,7 @@ fn format_freeze_estimate(estimate: &MigrationEstimate, params: &MigrationParams
         format!("over the maxDowntime of {limit}, so the migration would probably be aborted")
     } else if freeze_us > params.downtime_budget.us() {
         format!("over the {budget} budget, which doesn't stop the migration (see --max-downtime)")
-    } else if params.engine() == TrackingEngine::None {
+    } else if params.dirty_tracking() == DirtyTracking::None {
         format!("within the {budget} budget")
     } else {
         format!("plus the last dirty pages, within the {budget} budget")
@@ -132,9 +132,9 @@ mod tests {
     use dray_proto::time::{from_ms, from_us};
 
     #[track_caller]
-    fn check(engine: TrackingEngine, freeze_us: u64, expected: &str) {
+    fn check(dirty_tracking: DirtyTracking, freeze_us: u64, expected: &str) {
         let agreed = MigrationParams {
-            engine: engine.into(),
+            dirty_tracking: dirty_tracking.into(),
             downtime_budget: from_ms(100),
             max_downtime: from_ms(500),
             ..MigrationParams::default()
@@ -150,8 +150,8 @@ mod tests {
 
     #[test]
     fn freeze_estimate_says_what_follows() {
-        check(TrackingEngine::None, 60_000, "freeze time: about 60.0 ms, within the 100ms budget");
-        let with_precopy = |freeze_us, expected| check(TrackingEngine::WriteProtect, freeze_us, expected);
+        check(DirtyTracking::None, 60_000, "freeze time: about 60.0 ms, within the 100ms budget");
+        let with_precopy = |freeze_us, expected| check(DirtyTracking::WriteProtect, freeze_us, expected);
         with_precopy(
             60_000,
             "freeze time: about 60.0 ms, plus the last dirty pages, within the 100ms budget",

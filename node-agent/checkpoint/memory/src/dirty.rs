@@ -70,7 +70,7 @@ pub type MountPoints = BTreeMap<std::path::PathBuf, bool>;
 
 /// The kernel mechanism used to detect dirty pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TrackingEngine {
+pub enum DirtyTracking {
     /// Asynchronous userfaultfd write protection (Linux 6.7).
     WriteProtect,
     /// Soft-dirty bits. Each scan stops a process while its bits are read and cleared.
@@ -83,7 +83,7 @@ pub enum TrackingEngine {
 /// container.
 #[derive(Debug)]
 pub struct DirtyPageTracker {
-    engine: TrackingEngine,
+    engine: DirtyTracking,
     freezer: Freezer,
     /// Whether memfds, and copy-on-write pages in private file mappings, are tracked.
     with_files: bool,

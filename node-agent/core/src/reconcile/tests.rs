@@ -4,7 +4,7 @@ use super::*;
 use crate::observed::InstanceEvent;
 use crate::report::StatusReports;
 use dray_model::Epoch;
-use dray_model::migration::{FreezeTrigger, MigrationParams, MigrationStats, Milestone, TrackingEngine};
+use dray_model::migration::{DirtyTracking, FreezeTrigger, MigrationParams, MigrationStats, Milestone};
 use dray_model::spec::{MigrationMode, NodeLossPolicy, OnTimeout, Template};
 use dray_model::task::Exit;
 
@@ -52,7 +52,7 @@ fn migration(side: Side, phase: MigrationPhase) -> MigrationAssignment {
         peer_address: ([10, 77, 0, 12], 7100).into(),
         params: MigrationParams {
             mode: MigrationMode::Auto,
-            engine: TrackingEngine::None,
+            dirty_tracking: DirtyTracking::None,
             downtime_budget_ms: 100,
             max_downtime_ms: None,
             allow_file_renumbering: false,
@@ -442,7 +442,7 @@ fn back_to_back_migrations_report_filled() {
     node.step(&assignment(&[task(2, DesiredState::Run)], &[]));
     node.observe("redis-0@2", InstanceEvent::Started);
     let mut lent = migration(Side::Target, MigrationPhase::Resumed);
-    (lent.params.mode, lent.params.engine) = (MigrationMode::PostCopy, TrackingEngine::WriteProtect);
+    (lent.params.mode, lent.params.dirty_tracking) = (MigrationMode::PostCopy, DirtyTracking::WriteProtect);
     for (stage, expected) in [
         (InstanceStage::Running, Some(Milestone::Filled)),
         (InstanceStage::Copying, Some(Milestone::Filled)),

@@ -10,7 +10,7 @@ pub struct MigrationParams {
     /// The requested migration mode.
     pub mode: MigrationMode,
     /// How the source tracks dirty pages while the task runs.
-    pub engine: TrackingEngine,
+    pub dirty_tracking: DirtyTracking,
     /// The source freezes the task once the estimated freeze time is below this budget.
     pub downtime_budget_ms: u64,
     /// The user's limit on the freeze time. A freeze that exceeds it is aborted.
@@ -57,14 +57,14 @@ impl MigrationParams {
     /// images always arrives first.
     pub fn is_postcopy(&self) -> bool {
         let asked = self.mode == MigrationMode::PostCopy || self.on_timeout == OnTimeout::PostCopy;
-        asked && self.engine != TrackingEngine::None
+        asked && self.dirty_tracking != DirtyTracking::None
     }
 
     /// How long the task may stay frozen before the migration is aborted. If all memory may have to be sent
     /// or read during the freeze, the default is extended to the migration's timeout.
     pub fn freeze_timeout_ms(&self, forced: bool) -> u64 {
         let reads_everything =
-            forced || self.engine == TrackingEngine::None || self.verify == Verification::Contents;
+            forced || self.dirty_tracking == DirtyTracking::None || self.verify == Verification::Contents;
         let default =
             if reads_everything { self.timeout_ms.max(FREEZE_TIMEOUT_MS) } else { FREEZE_TIMEOUT_MS };
         self.max_downtime_ms.unwrap_or(default)
@@ -83,7 +83,7 @@ impl MigrationParams {
 
 /// The mechanism that tracks the dirty pages of a running task. Ordered from worst to best.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum TrackingEngine {
+pub enum DirtyTracking {
     /// No dirty page tracking: all memory is sent while the task is frozen.
     #[default]
     None,
@@ -121,7 +121,7 @@ mod tests {
     fn freeze_has_separate_timeout() {
         let params = MigrationParams {
             mode: MigrationMode::Auto,
-            engine: TrackingEngine::WriteProtect,
+            dirty_tracking: DirtyTracking::WriteProtect,
             downtime_budget_ms: 100,
             max_downtime_ms: None,
             allow_file_renumbering: false,
@@ -138,7 +138,7 @@ mod tests {
             600_000
         );
         assert_eq!(
-            MigrationParams { engine: TrackingEngine::None, timeout_ms: 1000, ..params }
+            MigrationParams { dirty_tracking: DirtyTracking::None, timeout_ms: 1000, ..params }
                 .freeze_timeout_ms(false),
             30_000
         );

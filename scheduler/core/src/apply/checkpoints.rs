@@ -16,7 +16,7 @@ use dray_model::assignment::{CheckpointEvent, CheckpointReport};
 use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats, CheckpointSubject};
 use dray_model::ids::{CheckpointName, Epoch, NAME_MAX, NodeName, TaskId, WorkloadName};
 use dray_model::job::JobPolicy;
-use dray_model::migration::{MigrationParams, TrackingEngine};
+use dray_model::migration::{DirtyTracking, MigrationParams};
 use dray_model::spec::{MigrationMode, OnTimeout, Template, WorkloadKind, WorkloadSpec};
 use dray_model::{Checkpoint, CheckpointPhase, DesiredState, Node, Task, image};
 use std::collections::{BTreeMap, BTreeSet};
@@ -361,7 +361,7 @@ pub(super) fn checkpoint_of_file(
 fn placeholder_params() -> MigrationParams {
     MigrationParams {
         mode: MigrationMode::StopCopy,
-        engine: TrackingEngine::None,
+        dirty_tracking: DirtyTracking::None,
         downtime_budget_ms: 0,
         max_downtime_ms: None,
         allow_file_renumbering: false,

@@ -7,13 +7,13 @@ use crate::disruption_budget::DisruptionBudgets;
 use crate::load::ClusterLoad;
 use crate::outcome::BlockedTask;
 use crate::place::{
-    ClusterSnapshot, Constraints, Horizon, MigrationRequest, Ranking, best_engine, check_preflight,
+    ClusterSnapshot, Constraints, Horizon, MigrationRequest, Ranking, best_tracking, check_preflight,
     migration_constraints,
 };
 use crate::state::State;
 use dray_model::balancer::BalancerSettings;
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
-use dray_model::migration::TrackingEngine;
+use dray_model::migration::DirtyTracking;
 use dray_model::spec::MigrationMode;
 use dray_model::{MigrationPhase, Node, Task};
 use std::collections::{BTreeMap, BTreeSet};
@@ -190,7 +190,8 @@ impl<'a> Planner<'a> {
         self.spend(if constraints.has_domains() { self.state.nodes().len() } else { 10 });
         if !policy.automatic {
             Err("its workload sets `migration: {automatic: false}`".into())
-        } else if policy.mode == MigrationMode::StopCopy || source.info.capabilities.engines.is_empty() {
+        } else if policy.mode == MigrationMode::StopCopy || source.info.capabilities.dirty_tracking.is_empty()
+        {
             Err("it would be frozen for the whole transfer (no pre-copy); use `clusterctl migrate` to migrate it anyway"
                 .into())
         } else if source.draining {
@@ -247,7 +248,7 @@ impl<'a> Planner<'a> {
     /// Whether the balancer may use `target` for a task. The node must already have been ranked or have
     /// passed [`Constraints::check`].
     pub(super) fn accepts(&self, constraints: &Constraints, target: &Node) -> bool {
-        let precopies = |source| best_engine(source, &target.info.capabilities) != TrackingEngine::None;
+        let precopies = |source| best_tracking(source, &target.info.capabilities) != DirtyTracking::None;
         self.may_use(&target.name)
             && !self.failing.contains(&target.name)
             && constraints.needs.restore.as_ref().is_some_and(|restore| precopies(&restore.source))

@@ -2,7 +2,7 @@
 
 use super::RestoreRequirements;
 use crate::refusal::PlacementBlocker;
-use dray_model::migration::{MigrationParams, TrackingEngine};
+use dray_model::migration::{DirtyTracking, MigrationParams};
 use dray_model::node::{Capabilities, is_older};
 use dray_model::spec::{MigrationMode, MigrationPolicy, OnTimeout};
 use std::time::Duration;
@@ -13,13 +13,15 @@ pub(super) fn migration_params(
     source: &Capabilities,
     target: &Capabilities,
 ) -> MigrationParams {
-    let engine = match policy.mode {
-        MigrationMode::StopCopy | MigrationMode::Never => TrackingEngine::None,
-        MigrationMode::Auto | MigrationMode::PreCopy | MigrationMode::PostCopy => best_engine(source, target),
+    let dirty_tracking = match policy.mode {
+        MigrationMode::StopCopy | MigrationMode::Never => DirtyTracking::None,
+        MigrationMode::Auto | MigrationMode::PreCopy | MigrationMode::PostCopy => {
+            best_tracking(source, target)
+        }
     };
     MigrationParams {
         mode: policy.mode,
-        engine,
+        dirty_tracking,
         downtime_budget_ms: millis(policy.downtime_budget),
         max_downtime_ms: policy.max_downtime.map(millis),
         allow_file_renumbering: policy.allow_file_renumbering,
@@ -49,9 +51,9 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Returns the best dirty page tracking engine that both nodes support.
-pub(crate) fn best_engine(source: &Capabilities, target: &Capabilities) -> TrackingEngine {
-    source.engines.intersection(&target.engines).max().copied().unwrap_or_default()
+/// Returns the best dirty page tracking method that both nodes support.
+pub(crate) fn best_tracking(source: &Capabilities, target: &Capabilities) -> DirtyTracking {
+    source.dirty_tracking.intersection(&target.dirty_tracking).max().copied().unwrap_or_default()
 }
 
 /// Checks that a node can restore a task that was dumped on another node.
@@ -74,7 +76,7 @@ pub(super) fn check_target(
     if !lacks.is_empty() {
         return Err(PlacementBlocker::CpuFeatures { lacks: lacks.join(", ") });
     }
-    if restore.precopy && best_engine(source, target) == TrackingEngine::None {
+    if restore.precopy && best_tracking(source, target) == DirtyTracking::None {
         return Err(PlacementBlocker::NoDirtyTracking);
     }
     Ok(())
@@ -88,10 +90,10 @@ mod tests {
     use super::*;
     use dray_model::CpuFeatures;
 
-    fn node(criu: &str, engines: &[TrackingEngine], features: &[&str]) -> Capabilities {
+    fn node(criu: &str, dirty_tracking: &[DirtyTracking], features: &[&str]) -> Capabilities {
         Capabilities {
             criu: criu.into(),
-            engines: engines.iter().copied().collect(),
+            dirty_tracking: dirty_tracking.iter().copied().collect(),
             cpu_features: CpuFeatures {
                 flags: features.iter().map(|f| (*f).to_owned()).collect(),
                 xsave_bytes: 0,
@@ -102,34 +104,37 @@ mod tests {
 
     #[test]
     fn picks_best_common_engine_unless_stop_copy() {
-        use TrackingEngine::{None, SoftDirty, WriteProtect};
+        use DirtyTracking::{None, SoftDirty, WriteProtect};
         let both = node("4.2.1", &[SoftDirty, WriteProtect], &[]);
         let old = node("4.2.1", &[SoftDirty], &[]);
         let bare = node("4.2.1", &[], &[]);
         let auto = MigrationPolicy::default();
         let stop = MigrationPolicy { mode: MigrationMode::StopCopy, ..auto.clone() };
-        for (policy, source, target, engine) in [
+        for (policy, source, target, dirty_tracking) in [
             (&auto, &both, &both, WriteProtect),
             (&auto, &both, &old, SoftDirty),
             (&auto, &old, &bare, None),
             (&stop, &both, &both, None),
         ] {
-            assert_eq!(migration_params(policy, source, target).engine, engine);
+            assert_eq!(migration_params(policy, source, target).dirty_tracking, dirty_tracking);
         }
     }
 
     #[test]
     fn checkpoint_ignores_never_and_postcopy() {
-        let node = node("4.2.1", &[TrackingEngine::WriteProtect], &[]);
-        for (mode, taken, engine) in [
-            (MigrationMode::Never, MigrationMode::Auto, TrackingEngine::WriteProtect),
-            (MigrationMode::PostCopy, MigrationMode::PreCopy, TrackingEngine::WriteProtect),
-            (MigrationMode::StopCopy, MigrationMode::StopCopy, TrackingEngine::None),
+        let node = node("4.2.1", &[DirtyTracking::WriteProtect], &[]);
+        for (mode, taken, dirty_tracking) in [
+            (MigrationMode::Never, MigrationMode::Auto, DirtyTracking::WriteProtect),
+            (MigrationMode::PostCopy, MigrationMode::PreCopy, DirtyTracking::WriteProtect),
+            (MigrationMode::StopCopy, MigrationMode::StopCopy, DirtyTracking::None),
         ] {
             let policy =
                 MigrationPolicy { mode, on_timeout: OnTimeout::PostCopy, ..MigrationPolicy::default() };
             let params = checkpoint_params(&policy, &node);
-            assert_eq!((params.mode, params.engine, params.on_timeout), (taken, engine, OnTimeout::Force));
+            assert_eq!(
+                (params.mode, params.dirty_tracking, params.on_timeout),
+                (taken, dirty_tracking, OnTimeout::Force)
+            );
             assert!(!params.is_postcopy());
         }
     }

@@ -1,6 +1,6 @@
 //! Node scoring: ranks the feasible nodes for a task.
 
-use super::params::best_engine;
+use super::params::best_tracking;
 use super::{ClusterSnapshot, Constraints, FilterSummary, Horizon};
 use crate::load::NodeLoad;
 use crate::refusal::PlacementBlocker;
@@ -8,7 +8,7 @@ use crate::state::Reservation;
 use dray_model::Node;
 use dray_model::balancer::BalancerMode;
 use dray_model::ids::NodeName;
-use dray_model::migration::TrackingEngine;
+use dray_model::migration::DirtyTracking;
 use dray_model::usage::millis;
 use std::collections::BTreeMap;
 
@@ -112,7 +112,7 @@ fn score<'a>(
     let counted = needs.counted.iter().filter(|(_, count)| **count > 0);
     Ok(Score {
         needs_stop_copy: migration.is_some_and(|restore| {
-            best_engine(&restore.source, &node.info.capabilities) == TrackingEngine::None
+            best_tracking(&restore.source, &node.info.capabilities) == DirtyTracking::None
         }),
         rules: fit.above_load(),
         awaits_maintenance: snapshot

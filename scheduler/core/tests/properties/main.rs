@@ -9,7 +9,7 @@ use dray_model::assignment::{
 };
 use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats};
 use dray_model::ids::{CheckpointName, Epoch, MigrationId, NodeName, TaskId, WorkloadName};
-use dray_model::migration::{MigrationStats, Milestone, Side, TrackingEngine};
+use dray_model::migration::{DirtyTracking, MigrationStats, Milestone, Side};
 use dray_model::node::{Capabilities, NodeInfo};
 use dray_model::resources::ResourceAmounts;
 use dray_model::spec::{Labels, MigrationOverrides, OnTimeout, WorkloadSpec};
@@ -233,7 +233,7 @@ fn node_info(number: u8, boot: u8) -> NodeInfo {
         underlay_ip: Ipv4Addr::new(10, 77, 0, number),
         capabilities: Capabilities {
             criu: "4.2.1".into(),
-            engines: BTreeSet::from([TrackingEngine::WriteProtect]),
+            dirty_tracking: BTreeSet::from([DirtyTracking::WriteProtect]),
             ..Capabilities::default()
         },
     }

@@ -3,7 +3,7 @@
 
 use crate::precopy::{LoadFixture, expect_phase};
 use anyhow::{Context, Result, ensure};
-use container_checkpoint::TrackingEngine;
+use container_checkpoint::DirtyTracking;
 use dray_e2e::cluster::{ClusterSize, with_cluster};
 use dray_e2e::short_or_full;
 use dray_e2e::view::Migration;
@@ -32,7 +32,7 @@ fn best_available_engine_tracks_dirty_pages() -> Result<()> {
             let stall_us = scene.counting.stats().max_latency_us(0, u64::MAX);
             println!(
                 "engine {}: {mib} MiB: {} rounds, frozen {} ms, stall {} ms, {} KiB while frozen",
-                migration.params.engine,
+                migration.params.dirty_tracking,
                 migration.rounds.len(),
                 migration.freeze_us / 1000,
                 stall_us / 1000,
@@ -47,12 +47,16 @@ fn best_available_engine_tracks_dirty_pages() -> Result<()> {
 /// Checks that the migration used the expected engine, ran several pre-copy rounds, and sent little during
 /// the freeze.
 fn check_precopy(migration: &Migration, memory_bytes: u64) -> Result<()> {
-    let engine = match TrackingEngine::detect() {
-        TrackingEngine::WriteProtect => "writeProtect",
-        TrackingEngine::SoftDirty => "softDirty",
-        TrackingEngine::None => "none",
+    let engine = match DirtyTracking::detect() {
+        DirtyTracking::WriteProtect => "writeProtect",
+        DirtyTracking::SoftDirty => "softDirty",
+        DirtyTracking::None => "none",
     };
-    ensure!(migration.params.engine == engine, "used engine {} instead of {engine}", migration.params.engine);
+    ensure!(
+        migration.params.dirty_tracking == engine,
+        "used engine {} instead of {engine}",
+        migration.params.dirty_tracking
+    );
     ensure!(migration.rounds.len() > 1, "{:?}", migration.rounds);
     let first = migration.rounds[0].sent_bytes;
     ensure!(first >= memory_bytes, "{first} bytes in the first round");

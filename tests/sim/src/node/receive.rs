@@ -9,7 +9,7 @@ use crate::failpoints::Failpoint;
 use crate::kernel::{Container, ContainerState, PAGES};
 use agent_core::{InstanceEvent, InstanceStage};
 use dray_model::ids::InstanceId;
-use dray_model::migration::TrackingEngine;
+use dray_model::migration::DirtyTracking;
 
 /// The target's state of a migration transfer.
 #[derive(Debug, Clone, Default)]
@@ -107,7 +107,7 @@ impl Node {
         let (number, round) = known.unwrap_or_else(|| (self.next_job(), None));
         let follows = self.assignment.migrations.get(&arrived.round.migration).is_some_and(|m| {
             // Otherwise the final transfer carries all memory.
-            m.params.engine != TrackingEngine::None && !arrived.round.pages.is_empty()
+            m.params.dirty_tracking != DirtyTracking::None && !arrived.round.pages.is_empty()
         });
         let first = round.is_none();
         let (stream, round) = (arrived.round.stream, round.unwrap_or(0));

@@ -12,7 +12,7 @@ use agent_core::converge::{
     ASSUMED_FREEZE_OVERHEAD, PrecopyAction, PrecopyController, PrecopyPolicy, RoundMeasurement,
 };
 use dray_model::ids::{InstanceId, MigrationId};
-use dray_model::migration::{FreezeTrigger, MigrationParams, MigrationStats, TrackingEngine};
+use dray_model::migration::{DirtyTracking, FreezeTrigger, MigrationParams, MigrationStats};
 use dray_model::spec::{MigrationMode, OnTimeout};
 use std::time::Duration;
 
@@ -99,7 +99,7 @@ impl PeerMessage {
 impl OutgoingTransfer {
     pub(super) fn new(stream: u64, params: &MigrationParams, now_ms: u64) -> OutgoingTransfer {
         let rules = PrecopyPolicy {
-            precopy: params.engine != TrackingEngine::None,
+            precopy: params.dirty_tracking != DirtyTracking::None,
             budget: Duration::from_millis(params.downtime_budget_ms),
             timeout: Duration::from_millis(params.timeout_ms),
             single_round: params.mode == MigrationMode::PostCopy,

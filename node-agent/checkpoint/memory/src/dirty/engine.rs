@@ -2,10 +2,10 @@
 
 use std::os::fd::AsFd;
 
-use super::{TrackingEngine, entries};
+use super::{DirtyTracking, entries};
 use checkpoint_process::sys::protect;
 
-impl TrackingEngine {
+impl DirtyTracking {
     /// Returns the best dirty-page tracking mechanism that the kernel supports.
     #[must_use]
     pub fn detect() -> Self {

@@ -11,8 +11,8 @@ use super::process::{ProcessIdentity, sharing_address_space};
 use super::shared::SharedMemory;
 use super::tracked::TrackedProcess;
 use super::{
-    DirtyPageTracker, MemoryScan, MountPoints, PageBatch, PageReadError, PageReadOutcome, ProcessScan,
-    ScanError, TrackingEngine,
+    DirtyPageTracker, DirtyTracking, MemoryScan, MountPoints, PageBatch, PageReadError, PageReadOutcome,
+    ProcessScan, ScanError,
 };
 use checkpoint_process::freezer::Freezer;
 use checkpoint_process::ranges::Ranges;
@@ -21,7 +21,7 @@ use checkpoint_process::threads::map_in_parallel;
 impl DirtyPageTracker {
     /// Creates a dirty-page tracker for the processes in the cgroup of `freezer`.
     #[must_use]
-    pub fn new(engine: TrackingEngine, freezer: Freezer) -> Self {
+    pub fn new(engine: DirtyTracking, freezer: Freezer) -> Self {
         Self {
             engine,
             freezer,

@@ -9,7 +9,7 @@ use super::page_checksums::PageChecksums;
 use super::pagemap::{Pagemap, ScannedPages};
 use super::process::ProcessIdentity;
 use super::read::PageBatch;
-use super::{TrackingEngine, entries, maps};
+use super::{DirtyTracking, entries, maps};
 use checkpoint_process::bounded;
 use checkpoint_process::inject::{InjectError, inject_from_child, with_threads_stopped};
 use checkpoint_process::ranges::{Ranges, Span};
@@ -76,23 +76,23 @@ impl TrackedProcess {
     /// CRIU.
     pub(super) fn scan(
         &mut self,
-        engine: TrackingEngine,
+        engine: DirtyTracking,
         pid: i32,
         fresh: bool,
         frozen: bool,
     ) -> io::Result<Option<ScannedPages>> {
         match engine {
-            TrackingEngine::WriteProtect if frozen || self.ensure_userfaultfd(pid) => {
+            DirtyTracking::WriteProtect if frozen || self.ensure_userfaultfd(pid) => {
                 self.scan_protected(pid).map(Some)
             }
-            TrackingEngine::WriteProtect => Ok(None),
-            TrackingEngine::SoftDirty if fresh => {
+            DirtyTracking::WriteProtect => Ok(None),
+            DirtyTracking::SoftDirty if fresh => {
                 // Later writes set a soft-dirty bit. Pages that are already present count as dirty anyway.
                 entries::clear(pid)?;
                 self.read_soft_dirty(pid).map(Some)
             }
-            TrackingEngine::SoftDirty => self.scan_soft_dirty(pid, frozen).map(Some),
-            TrackingEngine::None => scan_all(pid).map(Some),
+            DirtyTracking::SoftDirty => self.scan_soft_dirty(pid, frozen).map(Some),
+            DirtyTracking::None => scan_all(pid).map(Some),
         }
     }
 

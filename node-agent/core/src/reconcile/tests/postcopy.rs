@@ -5,7 +5,7 @@ use super::*;
 fn postcopy_migration(side: Side, phase: MigrationPhase) -> MigrationAssignment {
     let mut migration = migration(side, phase);
     migration.params.mode = MigrationMode::PostCopy;
-    migration.params.engine = TrackingEngine::WriteProtect;
+    migration.params.dirty_tracking = DirtyTracking::WriteProtect;
     migration
 }
 

@@ -4,7 +4,7 @@
 use crate::report::BenchReport;
 use anyhow::{Context, Result, ensure};
 use container_checkpoint::Freezer;
-use container_checkpoint::dirty::{DirtyPageTracker, TrackingEngine};
+use container_checkpoint::dirty::{DirtyPageTracker, DirtyTracking};
 use dray_e2e::cluster::built_binary;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -19,8 +19,8 @@ const WRITER_ARGS: [&str; 4] = ["--worker", "--mib=256", "--rate=3000", "--threa
 
 /// Measures the tracking overhead, if the kernel supports dirty-page tracking.
 pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
-    let engine = TrackingEngine::detect();
-    if engine == TrackingEngine::None {
+    let engine = DirtyTracking::detect();
+    if engine == DirtyTracking::None {
         println!("skipping: this kernel doesn't support dirty-page tracking");
         return Ok(());
     }

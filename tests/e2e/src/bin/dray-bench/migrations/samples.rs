@@ -70,7 +70,7 @@ impl MigrationSamples {
             migration.rounds.first().map(|round| float(round.sent_bytes) / float(round.took_us) / 1e3),
         );
         self.steps.add(&migration);
-        self.soft_dirty = migration.params.engine == "softDirty";
+        self.soft_dirty = migration.params.dirty_tracking == "softDirty";
     }
 
     /// Formats the migrations whose downtime exceeded their freeze time the most.
