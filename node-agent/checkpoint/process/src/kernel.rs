@@ -7,6 +7,7 @@ mod aio;
 mod files;
 mod memory;
 mod semaphores;
+mod structs;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,6 +19,7 @@ pub use aio::AioRequests;
 use dray_linux::bpf::IteratorScope;
 use memory::{Address, Programs};
 pub use semaphores::{SemaphoreAdjustment, UndoList};
+pub use structs::{KernelStruct, read_kernel};
 
 /// A thread's `task_struct`.
 #[derive(Debug, Clone, Copy)]
@@ -45,6 +47,11 @@ impl KernelThread {
     /// Lists the threads of a process, starting with the main thread.
     pub fn all_of(pid: i32) -> io::Result<Vec<Self>> {
         Self::list(IteratorScope::AllOf(pid))
+    }
+
+    /// Copies the whole `task_struct`.
+    pub fn read(self) -> io::Result<KernelStruct> {
+        KernelStruct::read("task_struct", self.task.0)
     }
 
     /// Returns whether a signal has stopped the thread's process.

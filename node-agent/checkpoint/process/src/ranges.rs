@@ -125,6 +125,23 @@ impl Ranges {
         self.0.splice(from..to, rest);
     }
 
+    /// Removes and returns the lowest pages, up to `bytes` of them, unless that is none.
+    pub fn split_off_first(&mut self, bytes: u64) -> Option<Self> {
+        let mut first = Self::new();
+        let mut free = bytes / PAGE_BYTES * PAGE_BYTES;
+        for span in self.iter() {
+            if free == 0 {
+                break;
+            }
+            let taken = span.bytes().min(free);
+            first.append(Span { end: span.start + taken, ..span });
+            free -= taken;
+        }
+
+        self.remove(Span { start: 0, end: first.0.last()?.end });
+        Some(first)
+    }
+
     /// Returns the pages that are in either set.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {

@@ -9,13 +9,14 @@ use dray_linux::bpf::code::{ADD, CALL, EXIT, IF_EQUAL, LOAD, MAP, MOVE, SET, STO
 use dray_linux::bpf::{self, IteratorScope, Kind, Map, insn};
 
 pub(super) const POINTER_BYTES: u64 = 8;
+pub(super) const PROBE_READ_KERNEL: i32 = 113;
 
 /// The register that points to the end of a BPF program's stack.
 const STACK: u8 = 10;
 
 /// An address in the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Address(u64);
+pub(super) struct Address(pub(super) u64);
 
 pub(super) struct Programs {
     read_word: OwnedFd,
@@ -151,7 +152,6 @@ fn per_cpu_offsets() -> io::Result<Vec<u64>> {
 
 /// `context[1] = probe_read_kernel(&word, 8, context[0]); context[0] = word`
 fn read_word_program() -> Vec<u64> {
-    const PROBE_READ_KERNEL: i32 = 113;
     vec![
         insn(MOVE, 6, 1, 0, 0),
         insn(MOVE, 1, STACK, 0, 0),

@@ -17,6 +17,8 @@ pub const PAGEMAP_SCAN: libc::c_ulong = 0xc060_6610;
 
 /// Page categories of `PAGEMAP_SCAN` (`PAGE_IS_*`).
 pub mod category {
+    /// The page is in a mapping that is registered for write protection.
+    pub const TRACKED: u64 = 1 << 0;
     /// The page was written since it was write-protected, or was never write-protected.
     pub const WRITTEN: u64 = 1 << 1;
     /// The page is file-backed or shared memory.

@@ -18,6 +18,47 @@ pub fn has_open(pid: i32, fd: i32, own: BorrowedFd<'_>) -> bool {
         .is_ok_and(Ordering::is_eq)
 }
 
+/// Returns the address and size of a thread's list of robust futexes (get_robust_list(2)).
+pub fn robust_list(tid: i32) -> io::Result<[u64; 2]> {
+    let [mut head, mut bytes] = [0_u64; 2];
+    // SAFETY: the kernel writes one word to each, and both outlive the call.
+    nix::errno::Errno::result(unsafe {
+        libc::syscall(libc::SYS_get_robust_list, tid, &raw mut head, &raw mut bytes)
+    })?;
+    Ok([head, bytes])
+}
+
+/// Where an open file's I/O signals go (fcntl(2)).
+#[derive(Debug)]
+pub struct IoSignals {
+    /// Zero stands for `SIGIO`.
+    pub signal: i32,
+    /// The fields of `F_GETOWN_EX`. The second is zero if nobody gets the signals.
+    pub owner: [i32; 2],
+    /// The real and the effective user who has chosen the owner, and whose rights the signals have.
+    pub users: [u32; 2],
+}
+
+pub fn io_signals(file: BorrowedFd<'_>) -> io::Result<IoSignals> {
+    const F_GETSIG: i32 = 11;
+    const F_GETOWN_EX: i32 = 16;
+    const F_GETOWNER_UIDS: i32 = 17;
+
+    let fd = file.as_raw_fd();
+    let mut owner = [0; 2];
+    let mut users = [0; 2];
+    // SAFETY: `owner` has the layout of `struct f_owner_ex`, and outlives the call.
+    nix::errno::Errno::result(unsafe { libc::fcntl(fd, F_GETOWN_EX, &raw mut owner) })?;
+    if owner[1] != 0 {
+        // SAFETY: `users` holds two `uid_t`s, and outlives the call.
+        nix::errno::Errno::result(unsafe { libc::fcntl(fd, F_GETOWNER_UIDS, &raw mut users) })?;
+    }
+    // SAFETY: the command has no argument.
+    let signal = nix::errno::Errno::result(unsafe { libc::fcntl(fd, F_GETSIG) })?;
+
+    Ok(IoSignals { signal, owner, users })
+}
+
 fn compare([one, other]: [i32; 2], kind: i32, indices: [i32; 2]) -> io::Result<Ordering> {
     let [first, second] = indices.map(libc::c_long::from);
     // SAFETY: the call takes five integers and accesses no memory in this process.

@@ -31,6 +31,17 @@ pub enum StopReason {
     Signal(i32),
 }
 
+/// What has happened to a tracee.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TraceEvent {
+    Stopped(StopReason),
+    /// The tracee has been released to its parent.
+    Exited,
+}
+
+/// Stands for all tracees of this thread in [`next_event`].
+pub const ANY_TRACEE: i32 = -1;
+
 /// Attaches to a thread without stopping it.
 pub fn seize(tid: i32) -> io::Result<()> {
     request(libc::PTRACE_SEIZE, tid, 0, libc::PTRACE_O_TRACESYSGOOD as usize)
@@ -52,6 +63,28 @@ pub(crate) fn suspend_filters(tid: i32) -> io::Result<()> {
 pub fn follow_forks(tid: i32) -> io::Result<()> {
     let options = libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_TRACEFORK;
     request(libc::PTRACE_SETOPTIONS, tid, 0, options as usize)
+}
+
+/// Takes over a tracee that must never run on its own: suspends its seccomp filters, traces its new
+/// threads and children, and kills them all if the tracer exits.
+pub fn take_control(tid: i32) -> io::Result<()> {
+    let options = libc::PTRACE_O_SUSPEND_SECCOMP
+        | libc::PTRACE_O_TRACEFORK
+        | libc::PTRACE_O_TRACECLONE
+        | libc::PTRACE_O_EXITKILL;
+    request(libc::PTRACE_SETOPTIONS, tid, 0, options as usize)
+}
+
+/// Reads the registers of a `kind` such as `NT_PRSTATUS`, and returns their size.
+pub fn register_set(tid: i32, kind: usize, into: &mut [u8]) -> io::Result<usize> {
+    let mut iovec = [into.as_mut_ptr().expose_provenance(), into.len()];
+    request(libc::PTRACE_GETREGSET, tid, kind, address_of(&mut iovec))?;
+    Ok(iovec[1])
+}
+
+pub fn set_register_set(tid: i32, kind: usize, bytes: &[u8]) -> io::Result<()> {
+    let mut iovec = [bytes.as_ptr().expose_provenance(), bytes.len()];
+    request(libc::PTRACE_SETREGSET, tid, kind, address_of(&mut iovec))
 }
 
 /// Asks the tracee to stop at the next opportunity.
@@ -139,13 +172,21 @@ pub fn await_stop(tid: i32) -> io::Result<StopReason> {
 /// tracee is left.
 pub fn await_any() -> io::Result<(i32, StopReason)> {
     loop {
-        let mut status = 0;
-        // SAFETY: `status` outlives the call and is what waitpid(2) writes to.
-        match unsafe { libc::waitpid(-1, &raw mut status, libc::__WALL | libc::__WNOTHREAD) } {
-            -1 => return Err(io::Error::last_os_error()),
-            tid if libc::WIFSTOPPED(status) => return Ok((tid, decode_status(status >> 8))),
-            _ended => {}
+        if let Some((tid, TraceEvent::Stopped(reason))) = next_event(ANY_TRACEE, 0)? {
+            return Ok((tid, reason));
         }
+    }
+}
+
+/// Waits for a tracee to stop or exit. Returns `None` only if `flags` is `WNOHANG`.
+pub fn next_event(tid: i32, flags: i32) -> io::Result<Option<(i32, TraceEvent)>> {
+    let mut status = 0;
+    // SAFETY: `status` outlives the call and is what waitpid(2) writes to.
+    match unsafe { libc::waitpid(tid, &raw mut status, flags | libc::__WALL | libc::__WNOTHREAD) } {
+        -1 => Err(io::Error::last_os_error()),
+        0 => Ok(None),
+        tid if libc::WIFSTOPPED(status) => Ok(Some((tid, TraceEvent::Stopped(decode_status(status >> 8))))),
+        tid => Ok(Some((tid, TraceEvent::Exited))),
     }
 }
 
@@ -165,7 +206,7 @@ fn address_of<T>(value: &mut T) -> usize {
 
 fn decode_status(status: i32) -> StopReason {
     match (status >> 8, status & 0xff) {
-        (libc::PTRACE_EVENT_STOP | libc::PTRACE_EVENT_FORK, _) => StopReason::Trap,
+        (libc::PTRACE_EVENT_STOP | libc::PTRACE_EVENT_FORK | libc::PTRACE_EVENT_CLONE, _) => StopReason::Trap,
         (_, signal) if signal == libc::SIGTRAP | 0x80 => StopReason::Syscall,
         (_, signal) => StopReason::Signal(signal),
     }

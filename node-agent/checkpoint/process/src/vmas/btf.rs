@@ -1,6 +1,8 @@
 //! Parses the kernel's BTF type information (Documentation/bpf/btf.rst) to find struct member offsets and
 //! function IDs.
 
+pub(crate) mod layout;
+
 use std::collections::BTreeMap;
 use std::ffi::CStr;
 use std::sync::LazyLock;
@@ -44,10 +46,14 @@ const FUNCTIONS: [&str; 2] = ["bpf_iter_task", "bpf_iter_task_vma"];
 
 /// The BTF type kinds used by this module.
 mod kind {
+    pub(super) const POINTER: u32 = 2;
+    pub(super) const ARRAY: u32 = 3;
     pub(super) const STRUCT: u32 = 4;
     pub(super) const UNION: u32 = 5;
     pub(super) const TYPEDEF: u32 = 8;
+    pub(super) const RESTRICT: u32 = 11;
     pub(super) const FUNCTION: u32 = 12;
+    pub(super) const TYPE_TAG: u32 = 18;
 }
 
 /// Sizes of `struct btf_type` (without trailing data) and of `struct btf_member`.

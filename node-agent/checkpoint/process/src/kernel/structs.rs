@@ -1,0 +1,190 @@
+//! Copies whole structs out of the kernel, with one system call each.
+
+use std::collections::HashMap;
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::OnceLock;
+
+use dray_linux::bpf::code::{ADD, CALL, EXIT, IF_ABOVE, LOAD, MOVE, SET, STORE};
+use dray_linux::bpf::{self, insn};
+
+use super::memory::{PROBE_READ_KERNEL, cached};
+use crate::vmas::btf::layout::{self, Layout, Member};
+
+/// The structs that can be read. The whole BTF would take megabytes of memory.
+const STRUCTS: &str = "cred epitem eventfd_ctx eventpoll fdtable file files_struct fs_struct group_info \
+    inet_sock inode ip_options_rcu ipc_namespace ipv6_pinfo mm_struct nsproxy pid sighand_struct signal_struct sigqueue \
+    sock sock_reuseport socket task_exec_state task_struct tcp_sock timerfd_ctx unix_address unix_sock \
+    uts_namespace";
+
+/// The most that one call reads. With its two arguments, that is one page.
+const CHUNK_BYTES: u16 = 4080;
+
+/// A copy of one of the kernel's structs. Members are named as in C, such as `pending.signal`. One
+/// that this kernel lacks causes [`ErrorKind::Unsupported`].
+pub struct KernelStruct {
+    layout: &'static Layout,
+    address: u64,
+    bytes: Vec<u8>,
+}
+
+struct Reader {
+    program: OwnedFd,
+    layouts: HashMap<&'static str, Layout>,
+}
+
+/// Reads kernel memory. A bad address causes an error.
+pub fn read_kernel(mut address: u64, length: usize) -> io::Result<Vec<u8>> {
+    let program = Reader::get()?.program.as_fd();
+
+    let mut bytes = Vec::with_capacity(length);
+    let mut context = [0; 2 + CHUNK_BYTES as usize / 8];
+    while bytes.len() < length {
+        let wanted = (length - bytes.len()).min(CHUNK_BYTES.into());
+        context[0] = address;
+        context[1] = wanted as u64;
+        bpf::call(program, &mut context)?;
+        if context[1] != 0 {
+            return Err(io::Error::other("failed to read a struct of the kernel"));
+        }
+
+        for word in &context[2..][..wanted.div_ceil(8)] {
+            bytes.extend_from_slice(&word.to_ne_bytes());
+        }
+        address = address.wrapping_add(wanted as u64);
+    }
+
+    bytes.truncate(length);
+    Ok(bytes)
+}
+
+impl KernelStruct {
+    pub fn read(name: &str, address: u64) -> io::Result<Self> {
+        let layout = layout(name)?;
+        Ok(Self { layout, address, bytes: read_kernel(address, layout.bytes)? })
+    }
+
+    /// Identifies the struct for as long as it exists. The address must not leave this machine.
+    pub fn address(&self) -> u64 {
+        self.address
+    }
+
+    pub fn has(&self, path: &str) -> bool {
+        self.layout.members.contains_key(path)
+    }
+
+    pub fn address_of(&self, path: &str) -> io::Result<u64> {
+        Ok(self.address + member(self.layout, path)?.offset_bits as u64 / 8)
+    }
+
+    pub fn bytes(&self, path: &str) -> io::Result<&[u8]> {
+        let Member { offset_bits, bits } = member(self.layout, path)?;
+        Ok(&self.bytes[offset_bits / 8..(offset_bits + bits).div_ceil(8)])
+    }
+
+    /// Returns an unsigned integer, a bit field or a pointer.
+    pub fn get<T: TryFrom<u64>>(&self, path: &str) -> io::Result<T> {
+        let Member { offset_bits, bits } = member(self.layout, path)?;
+        if !(1..=64).contains(&bits) {
+            return Err(lacks(self.layout.name, path));
+        }
+
+        let bytes = &self.bytes[offset_bits / 8..(offset_bits + bits).div_ceil(8)];
+        let word = bytes.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte));
+        let value = (word >> (offset_bits % 8)) & (u64::MAX >> (64 - bits));
+        T::try_from(value)
+            .map_err(|_| io::Error::other(format!("{}.{path} is out of range", self.layout.name)))
+    }
+
+    /// Returns whether a member isn't zero.
+    pub fn is_set(&self, path: &str) -> io::Result<bool> {
+        Ok(self.get::<u64>(path)? != 0)
+    }
+
+    /// Reads the struct that a member points to.
+    pub fn follow(&self, path: &str, name: &str) -> io::Result<Self> {
+        Self::read(name, self.get(path)?)
+    }
+
+    /// Reads the entries of the list at `head`, which are structs `name` that are linked by `link`.
+    pub fn list(&self, head: &str, name: &str, link: &str) -> io::Result<Vec<Self>> {
+        /// Ends the walk of a list that changes meanwhile.
+        const ENTRIES_MAX: usize = 1 << 15;
+
+        let link_offset = member(layout(name)?, link)?.offset_bits as u64 / 8;
+        let end = self.address_of(head)?;
+
+        let mut entries = Vec::new();
+        let mut next: u64 = self.get(&format!("{head}.next"))?;
+        while next != end {
+            if entries.len() == ENTRIES_MAX {
+                return Err(io::Error::other(format!("{}.{head} is too long", self.layout.name)));
+            }
+            let entry = Self::read(name, next.wrapping_sub(link_offset))?;
+            next = entry.get(&format!("{link}.next"))?;
+            entries.push(entry);
+        }
+        Ok(entries)
+    }
+}
+
+impl Reader {
+    fn get() -> io::Result<&'static Self> {
+        static READER: OnceLock<Reader> = OnceLock::new();
+        cached(&READER, Self::load).map_err(|cause| io::Error::new(ErrorKind::Unsupported, cause))
+    }
+
+    fn load() -> io::Result<Self> {
+        let names: Vec<_> = STRUCTS.split_ascii_whitespace().collect();
+        let btf = std::fs::read("/sys/kernel/btf/vmlinux")?;
+        let layouts = layout::parse(&btf, &names).ok_or(ErrorKind::InvalidData)?;
+        Ok(Self { program: bpf::load_callable(&program())?, layouts })
+    }
+}
+
+fn layout(name: &str) -> io::Result<&'static Layout> {
+    Reader::get()?.layouts.get(name).ok_or_else(|| lacks(name, "*"))
+}
+
+fn member(layout: &Layout, path: &str) -> io::Result<Member> {
+    layout.members.get(path).copied().ok_or_else(|| lacks(layout.name, path))
+}
+
+fn lacks(name: &str, path: &str) -> io::Error {
+    io::Error::new(ErrorKind::Unsupported, format!("unsupported kernel: its BTF lacks {name}.{path}"))
+}
+
+/// `if (context[1] <= CHUNK_BYTES) context[1] = probe_read_kernel(&context[2], context[1], context[0])`
+fn program() -> [u64; 10] {
+    [
+        insn(MOVE, 6, 1, 0, 0),
+        insn(LOAD, 2, 6, 8, 0),
+        insn(SET, 3, 0, 0, CHUNK_BYTES.into()),
+        insn(IF_ABOVE, 2, 3, 4, 0),
+        insn(ADD, 1, 0, 0, 16),
+        insn(LOAD, 3, 6, 0, 0),
+        insn(CALL, 0, 0, 0, PROBE_READ_KERNEL),
+        insn(STORE, 6, 0, 8, 0),
+        insn(SET, 0, 0, 0, 0),
+        insn(EXIT, 0, 0, 0, 0),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kernel::KernelThread;
+
+    #[test]
+    fn members_agree_with_system_calls() {
+        nix::sys::prctl::set_name(c"structs").unwrap();
+        nix::sys::prctl::set_timerslack(12345).unwrap();
+        let task = KernelThread::get(nix::unistd::gettid().as_raw()).unwrap().read().unwrap();
+
+        assert!(task.bytes("comm").unwrap().starts_with(b"structs\0"));
+        assert_eq!(task.get::<u64>("timer_slack_ns").unwrap(), 12345);
+        assert!(task.list("pending.list", "sigqueue", "list").unwrap().is_empty());
+        assert_eq!(task.is_set("nonsense").unwrap_err().kind(), ErrorKind::Unsupported);
+        assert!(read_kernel(8, 8).is_err());
+    }
+}
