@@ -45,8 +45,14 @@ mod read;
 mod shared;
 mod track;
 mod tracked;
+mod writes;
 
-pub use read::{PageBatch, PageReadError, PageReadOutcome, read_pages};
+pub use file_checksums::{FileChecksums, FilePages};
+pub use memfds::open_unnamed;
+pub use page_checksums::{page_checksum, zero_page_checksum};
+pub use pagemap::ScannedPages;
+pub use read::{PageBatch, PageReadError, PageReadOutcome, read_file_pages, read_pages};
+pub use writes::WriteTracker;
 
 /// Maps the container PID of each process in a container to its host PID.
 pub fn processes(freezer: &Freezer) -> Result<BTreeMap<u32, i32>, FreezerError> {

@@ -25,19 +25,19 @@ const CHUNKS_PER_JOB: usize = 128;
 /// The checksums of a file's pages as last sent to the target, in groups of [`CHUNK_PAGES`]. Holes take no space,
 /// because a container can create a sparse file of many terabytes at no cost.
 #[derive(Debug, Default)]
-pub(super) struct FileChecksums(BTreeMap<usize, Box<[u64; CHUNK_PAGES]>>);
+pub struct FileChecksums(BTreeMap<usize, Box<[u64; CHUNK_PAGES]>>);
 
 /// The pages of a file, by offset.
 #[derive(Debug, Default)]
-pub(super) struct FilePages {
-    pub(super) present: Ranges,
+pub struct FilePages {
+    pub present: Ranges,
     /// The pages that differ from the target's copy.
-    pub(super) written: Ranges,
+    pub written: Ranges,
 }
 
 impl FileChecksums {
     /// Records what the target has at `offset`.
-    pub(super) fn record(&mut self, offset: u64, checksum: u64) {
+    pub fn record(&mut self, offset: u64, checksum: u64) {
         let page = bytes_to_pages(offset);
         let group =
             self.0.entry(page / CHUNK_PAGES).or_insert_with(|| Box::new([zero_page_checksum(); CHUNK_PAGES]));
@@ -46,7 +46,7 @@ impl FileChecksums {
 
     /// Compares the first `pages` of a file, through `mapped`, which must cover them. The target must then drop the pages
     /// that aren't present, and after an error all of them.
-    pub(super) fn compare(
+    pub fn compare(
         &mut self,
         file: &File,
         pages: usize,

@@ -65,7 +65,7 @@ pub(crate) fn segment_id(inode: u64, path: &[u8]) -> u64 {
 
 /// Whether `device` is the kernel's internal device for anonymous shared memory. Shared huge pages use a
 /// different device.
-pub(crate) fn is_shared_memory(device: u64) -> bool {
+pub fn is_shared_memory(device: u64) -> bool {
     device_number() == Some(device)
 }
 

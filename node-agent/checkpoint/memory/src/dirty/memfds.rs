@@ -143,6 +143,12 @@ fn id(file: &Metadata) -> [u64; 2] {
     [file.dev(), file.ino()]
 }
 
+/// Opens a link in `/proc`, if it still leads to the unnamed file with this device and inode number.
+pub fn open_unnamed(link: &Path, wanted: [u64; 2]) -> io::Result<File> {
+    let same = open(link, |file, _| (id(file) == wanted).then_some(()));
+    same.map(|(file, ())| file).ok_or_else(|| io::ErrorKind::NotFound.into())
+}
+
 /// Opens a regular file without a name, if `wanted` accepts its metadata and its path in `/proc`.
 fn open<T>(path: &Path, wanted: impl FnOnce(&Metadata, &Path) -> Option<T>) -> Option<(File, T)> {
     // The descriptor may have been replaced by now, with a FIFO for example, so check the file before opening it.
@@ -191,8 +197,7 @@ impl Memfd {
     }
 
     fn open(&self) -> io::Result<File> {
-        let same = open(&self.path, |file, _| (id(file) == self.origin.id()).then_some(()));
-        same.map(|(file, ())| file).ok_or_else(|| io::ErrorKind::NotFound.into())
+        open_unnamed(&self.path, self.origin.id())
     }
 
     fn compare(&mut self, is_frozen: bool) -> io::Result<FilePages> {

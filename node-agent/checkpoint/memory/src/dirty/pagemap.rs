@@ -23,10 +23,12 @@ pub(super) struct Pagemap {
 
 /// The mappings that a pagemap scan covered, with their present and dirty pages.
 #[derive(Debug, Default)]
-pub(super) struct ScannedPages {
+pub struct ScannedPages {
     pub(super) mappings: Ranges,
-    pub(super) present: Ranges,
-    pub(super) written: Ranges,
+    pub present: Ranges,
+    pub written: Ranges,
+    /// Guard pages, which only the passive scan lists.
+    pub guards: Ranges,
 }
 
 impl Pagemap {
@@ -98,6 +100,46 @@ impl Pagemap {
             }
             frames.push(start, entry.frame());
         })
+    }
+
+    /// Adds the pages of `span` to `found`, without protecting any.
+    ///
+    /// Among the file mappings `files`, a discarded page leaves a marker that looks like a clean page
+    /// in swap. So those count as dirty.
+    pub(super) fn scan_passively(
+        &mut self,
+        span: Span,
+        files: &Ranges,
+        found: &mut ScannedPages,
+    ) -> io::Result<()> {
+        let unwanted = category::FILE | category::ZERO;
+        let scan = PagemapScan {
+            category_inverted: unwanted,
+            category_mask: unwanted,
+            return_mask: category::TRACKED
+                | category::WRITTEN
+                | category::SWAPPED
+                | supported_guard_category(),
+            ..present_pages()
+        };
+
+        scan.for_each(&self.file, span, &mut self.regions, |region| {
+            let is = |category| region.categories & category != 0;
+            if is(category::GUARD) {
+                return found.guards.insert(region.span());
+            }
+
+            found.present.insert(region.span());
+            if is(category::WRITTEN) || !is(category::TRACKED) {
+                found.written.insert(region.span());
+            } else if is(category::SWAPPED) {
+                for pages in files.within(region.span()) {
+                    found.written.insert(pages);
+                }
+            }
+        })?;
+
+        Ok(())
     }
 
     /// Adds the pages of `span` to `found` and write-protects the dirty ones, atomically per page. Returns

@@ -30,7 +30,7 @@ pub struct PageBatch<'a> {
 
 impl<'a> PageBatch<'a> {
     /// Iterates over the address and content of each page.
-    pub(super) fn pages(self) -> impl Iterator<Item = (u64, &'a [u8])> {
+    pub fn pages(self) -> impl Iterator<Item = (u64, &'a [u8])> {
         (self.address..).step_by(PAGE).zip(self.bytes.chunks_exact(PAGE))
     }
 }
@@ -104,7 +104,7 @@ pub fn read_pages<E>(
 }
 
 /// Copies `pages` of a file, by offset, to `sink`. Zero pages and those beyond the end are skipped.
-pub(super) fn read_file_pages<E>(
+pub fn read_file_pages<E>(
     file: &File,
     pages: &Ranges,
     sink: &mut dyn FnMut(PageBatch<'_>) -> Result<(), E>,

@@ -89,9 +89,9 @@ impl TrackedProcess {
             DirtyTracking::SoftDirty if fresh => {
                 // Later writes set a soft-dirty bit. Pages that are already present count as dirty anyway.
                 entries::clear(pid)?;
-                self.read_soft_dirty(pid).map(Some)
+                self.read_soft_dirty(pid, &mappings(pid)?).map(Some)
             }
-            DirtyTracking::SoftDirty => self.scan_soft_dirty(pid, frozen).map(Some),
+            DirtyTracking::SoftDirty => self.scan_soft_dirty(pid, &mappings(pid)?, frozen).map(Some),
             DirtyTracking::None => scan_all(pid).map(Some),
         }
     }
@@ -110,22 +110,27 @@ impl TrackedProcess {
     /// Reads and clears the soft-dirty bits. The process is stopped meanwhile, because a write between the
     /// two steps would be lost. If it can't be stopped, the bits aren't cleared and the next scan reports the
     /// same pages again.
-    fn scan_soft_dirty(&mut self, pid: i32, frozen: bool) -> io::Result<ScannedPages> {
+    pub(super) fn scan_soft_dirty(
+        &mut self,
+        pid: i32,
+        mappings: &[Span],
+        frozen: bool,
+    ) -> io::Result<ScannedPages> {
         if frozen {
-            return self.read_soft_dirty(pid);
+            return self.read_soft_dirty(pid, mappings);
         }
         let stopped = with_threads_stopped(pid, || {
-            let found = self.read_soft_dirty(pid)?;
+            let found = self.read_soft_dirty(pid, mappings)?;
             entries::clear(pid).map(|()| found)
         });
-        stopped.unwrap_or_else(|_| self.read_soft_dirty(pid))
+        stopped.unwrap_or_else(|_| self.read_soft_dirty(pid, mappings))
     }
 
-    fn read_soft_dirty(&mut self, pid: i32) -> io::Result<ScannedPages> {
+    fn read_soft_dirty(&mut self, pid: i32, mappings: &[Span]) -> io::Result<ScannedPages> {
         let (mut found, mut frames) = (ScannedPages::default(), PageFrames::default());
         let mut before = self.frames.lookup();
         let pagemap = Pagemap::open(pid)?;
-        for span in mappings(pid)? {
+        for &span in mappings {
             pagemap.scan_soft_dirty(span, &mut before, &mut frames, &mut found)?;
             found.mappings.insert(span);
         }
@@ -135,7 +140,7 @@ impl TrackedProcess {
 
     /// Creates a userfaultfd in the process if it has none yet. Returns false if the process's memory must be
     /// left to CRIU.
-    fn ensure_userfaultfd(&mut self, pid: i32) -> bool {
+    pub(super) fn ensure_userfaultfd(&mut self, pid: i32) -> bool {
         if self.protection.is_some() {
             return true;
         }
@@ -150,7 +155,7 @@ impl TrackedProcess {
 
     /// Scans one memory mapping for dirty pages. Returns false if Dray can't transfer the mapping itself, so
     /// CRIU must dump it.
-    fn scan_mapping(
+    pub(super) fn scan_mapping(
         &mut self,
         span: Span,
         pagemap: &mut Pagemap,

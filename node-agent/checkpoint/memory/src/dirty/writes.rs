@@ -1,0 +1,88 @@
+//! Dirty tracking for a caller that lists a process's private mappings itself, and reads every page
+//! that it hasn't read before.
+
+use std::io;
+use std::time::Instant;
+
+use checkpoint_process::ranges::{Ranges, Span};
+
+use super::DirtyTracking;
+use super::direct::uses_direct_io;
+use super::pagemap::{Pagemap, ScannedPages};
+use super::process::ProcessIdentity;
+use super::tracked::TrackedProcess;
+
+/// Finds the pages that one process may have written since the previous scan. After an error, the
+/// caller must assume that it has written all of them.
+#[derive(Debug)]
+pub struct WriteTracker {
+    method: DirtyTracking,
+    pid: i32,
+    tracked: TrackedProcess,
+}
+
+impl WriteTracker {
+    pub fn new(method: DirtyTracking, pid: i32) -> Self {
+        Self { method, pid, tracked: TrackedProcess::default() }
+    }
+
+    pub fn pid(&self) -> i32 {
+        self.pid
+    }
+
+    /// Scans a running process, and rearms the tracking.
+    pub fn scan(&mut self, mappings: &[Span]) -> io::Result<ScannedPages> {
+        let identity = ProcessIdentity::read(self.pid)?.ok_or(io::ErrorKind::NotFound)?;
+        if identity != self.tracked.identity {
+            self.tracked = TrackedProcess::new(identity);
+        }
+
+        let again = self.tracked.recent.pages_to_recheck(Instant::now());
+        let mut found = match self.method {
+            DirtyTracking::WriteProtect => self.scan_and_protect(mappings)?,
+            DirtyTracking::SoftDirty => self.tracked.scan_soft_dirty(self.pid, mappings, false)?,
+            DirtyTracking::None => return Err(io::ErrorKind::Unsupported.into()),
+        };
+        if uses_direct_io(self.pid) {
+            self.tracked.recent.record(Instant::now(), found.written.clone());
+        }
+
+        found.written = found.written.union(&again);
+        Ok(found)
+    }
+
+    /// Scans a frozen process. `files` are those of its mappings that have a file.
+    pub fn scan_frozen(&mut self, mappings: &[Span], files: &Ranges) -> io::Result<ScannedPages> {
+        let mut found = match self.method {
+            DirtyTracking::WriteProtect => self.scan_passively(mappings, files)?,
+            DirtyTracking::SoftDirty => self.tracked.scan_soft_dirty(self.pid, mappings, true)?,
+            DirtyTracking::None => return Err(io::ErrorKind::Unsupported.into()),
+        };
+
+        found.written = found.written.union(&self.tracked.recent.pages_to_recheck(Instant::now()));
+        Ok(found)
+    }
+
+    fn scan_and_protect(&mut self, mappings: &[Span]) -> io::Result<ScannedPages> {
+        self.tracked.ensure_userfaultfd(self.pid);
+
+        let mut found = ScannedPages::default();
+        let mut pagemap = Pagemap::open(self.pid)?;
+        for &span in mappings {
+            if !self.tracked.scan_mapping(span, &mut pagemap, &mut found)? {
+                pagemap.scan_all_dirty(span, &mut found)?;
+            }
+        }
+        Ok(found)
+    }
+
+    fn scan_passively(&self, mappings: &[Span], files: &Ranges) -> io::Result<ScannedPages> {
+        let mut found = ScannedPages::default();
+        let mut pagemap = Pagemap::open(self.pid)?;
+        // One call covers all adjacent mappings.
+        for span in Ranges::from_iter(mappings.iter().copied()).iter() {
+            pagemap.scan_passively(span, files, &mut found)?;
+        }
+        Ok(found)
+    }
+}
