@@ -20,13 +20,13 @@ use checkpoint_process::kernel::KernelThread;
 use checkpoint_process::ranges::PAGE_BYTES;
 
 /// The result of an interrupted call that is continued (`linux/errno.h`).
-const CONTINUE: i64 = -516;
+pub const CONTINUE: i64 = -516;
 
 /// Set beside the count of a saved poll's descriptors if it has a deadline.
 const HAS_TIMEOUT: u64 = 1 << 32;
 
 /// Registers, and the values to write to them in this order.
-type RegisterWrites = Vec<(i32, i64)>;
+pub type RegisterWrites = Vec<(i32, i64)>;
 
 /// A system call that the kernel would continue.
 #[derive(Debug, Clone, Copy)]
@@ -51,7 +51,8 @@ pub fn repeat_interrupted(criu: i32, freezer: &Freezer) -> io::Result<()> {
     inject_syscalls(criu, |session| mark(session, &calls)).map_err(io::Error::other)
 }
 
-fn plan_writes(pid: i32, thread: KernelThread, now: Duration) -> io::Result<Option<RegisterWrites>> {
+/// Returns how a stopped thread can repeat its call on another node. `now` is `CLOCK_MONOTONIC`.
+pub fn plan_writes(pid: i32, thread: KernelThread, now: Duration) -> io::Result<Option<RegisterWrites>> {
     let writes = match InterruptedCall::of(thread)? {
         Some(call) => call.repetition(now).or_else(|| call.repeated_short_sleep(pid)),
         None => {

@@ -42,7 +42,7 @@ use facts::{ContainerFacts, ProcessFacts, SocketAccess};
 pub use freeze_time::ObjectCounts;
 pub use frozen::{inspect_frozen, inspect_seized};
 pub use hidden::wait_for_aio;
-pub use memory_limit::check_memory_limit;
+pub use memory_limit::{anonymous_bytes, check_memory_limit, copy_fits};
 pub use multi_container::{find_shared_open_file, have_unix_connection};
 pub use report::{
     Blocker, Name, PreflightReport, ProcessCondition, TRANSIENT_BLOCKER_TIMEOUT, TargetResource,

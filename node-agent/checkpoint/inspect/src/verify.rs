@@ -50,6 +50,7 @@ use container::{Container, Side};
 use contents::ContentChecksums;
 pub use contents::has_contents;
 use inspect::Inspection;
+pub use options::{Socket, SocketOption};
 use snapshot::{Difference, Snapshot};
 pub use socket_files::bound_sockets;
 pub use table::Row;
@@ -255,6 +256,26 @@ impl RestoreVerifier {
             Err(VerifyError::Changed(summary(expected, &differences, &failures)))
         }
     }
+}
+
+/// Records a frozen container in `spec.images`, for [`compare`].
+pub fn record(spec: &DumpSpec) -> Result<(), VerifyError> {
+    let captured = EarlyInspection::start(spec).finish(spec)?.0.join().map_err(VerifyError::Inspect)?;
+    std::fs::write(spec.images.join(SNAPSHOT_FILE), captured.snapshot).map_err(VerifyError::Snapshot)
+}
+
+/// Compares a frozen container that CRIU had no part in with what [`record`] has written to `dir`.
+pub fn compare(init: i32, freezer: &Freezer, dir: &Path) -> Result<(), VerifyError> {
+    let expected = Snapshot::read(&dir.join(SNAPSHOT_FILE)).map_err(VerifyError::Snapshot)?;
+    let expected = reapply::clamp_limits(expected);
+    let container = Container::find(init, freezer, Side::Target, None).map_err(VerifyError::Inspect)?;
+    let has = inspect::all(&container).map_err(VerifyError::Inspect)?;
+
+    let differences: Vec<_> = expected.missing_from(&has).filter(|one| !one.is_rounding()).collect();
+    if !differences.is_empty() {
+        return Err(VerifyError::Changed(summary(&expected, &differences, &reapply::ReapplyErrors::new())));
+    }
+    ContentChecksums::verify(&container, dir)
 }
 
 /// Describes the first few differences between the original and the restored container in detail, and lists

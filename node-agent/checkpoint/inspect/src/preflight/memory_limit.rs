@@ -54,6 +54,37 @@ pub fn check_memory_limit(init: i32, freezer: &Freezer) -> io::Result<Option<Blo
     Ok(evaluate(&processes, cgroup.usage()?, limit, is_young))
 }
 
+/// Returns a container's anonymous memory, in which pages that processes share count once.
+///
+/// # Errors
+/// Fails if the container's cgroup can't be read.
+pub fn anonymous_bytes(init: i32, freezer: &Freezer) -> io::Result<u64> {
+    let Some(cgroup) = MemoryCgroup::of(init, freezer.dir())? else { return Ok(0) };
+    Ok(cgroup.usage()?.anonymous_bytes)
+}
+
+/// Returns whether a complete copy has room for the pages that only its original shares.
+///
+/// # Errors
+/// Fails if the container's cgroup can't be read.
+pub fn copy_fits(
+    init: i32,
+    freezer: &Freezer,
+    original_anonymous_bytes: u64,
+    limit: u64,
+) -> io::Result<bool> {
+    let Some(cgroup) = MemoryCgroup::of(init, freezer.dir())? else { return Ok(true) };
+
+    let copy = cgroup.usage()?;
+    let duplicated_bytes = copy.anonymous_bytes.saturating_sub(original_anonymous_bytes);
+    Ok(copy.anonymous_bytes + copy.shared_bytes + reserve_bytes(duplicated_bytes, limit) <= limit)
+}
+
+/// Duplicates must not take the last free memory, or the task's next allocation would kill it.
+fn reserve_bytes(duplicated_bytes: u64, limit: u64) -> u64 {
+    duplicated_bytes.min(limit / 10)
+}
+
 /// One young child that causes all of the excess is probably writing a snapshot, and will exit.
 /// Several children are probably a pool of workers, and will stay.
 fn evaluate(
@@ -66,9 +97,7 @@ fn evaluate(
     let anonymous_bytes: u64 = processes.iter().map(|process| process.anonymous_bytes).sum();
     let duplicated_bytes = anonymous_bytes.saturating_sub(charged.anonymous_bytes);
 
-    // Duplicates must not take the last free memory, or the task's next allocation would kill it.
-    let reserve_bytes = duplicated_bytes.min(limit / 10);
-    let needed = private_bytes + charged.shared_bytes + reserve_bytes;
+    let needed = private_bytes + charged.shared_bytes + reserve_bytes(duplicated_bytes, limit);
     if needed <= limit {
         return None;
     }

@@ -332,6 +332,12 @@ impl Blocker {
         }
     }
 
+    /// Returns whether a pre-restore can migrate the task in spite of this.
+    #[must_use]
+    pub fn only_blocks_criu(&self) -> bool {
+        matches!(self, Self::OverLimit { .. } | Self::LongFreeze { .. })
+    }
+
     /// Returns whether `later`, from a subsequent preflight scan, is the same migration blocker. Ignores
     /// changes in the number of pending connections and in memory usage.
     pub(super) fn is_same_as(&self, later: &Blocker) -> bool {

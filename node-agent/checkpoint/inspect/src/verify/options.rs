@@ -10,6 +10,7 @@ use std::{fs, io};
 
 use libc::{AF_INET, AF_INET6, IPPROTO_IP, IPPROTO_IPV6, IPPROTO_TCP, IPPROTO_UDP, SOL_NETLINK, SOL_SOCKET};
 use rustix::net::sockopt::{set_tcp_congestion, tcp_congestion};
+use serde::{Deserialize, Serialize};
 
 use super::Row;
 use super::container::{Process, Side};
@@ -35,6 +36,35 @@ const PRIVILEGED: [&str; 3] = ["SO_MARK", "SO_PRIORITY", "IP_TRANSPARENT"];
 /// The only socket option with a string value.
 const CONGESTION: &str = "TCP_CONGESTION";
 
+static DEFAULT_CONGESTION: LazyLock<String> =
+    LazyLock::new(|| fs::read_to_string("/proc/sys/net/ipv4/tcp_congestion_control").unwrap_or_default());
+
+/// The arguments of one setsockopt(2).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SocketOption {
+    pub level: i32,
+    pub number: i32,
+    pub value: Vec<u8>,
+}
+
+impl SocketOption {
+    /// Returns whether the option is known, and needs no capability.
+    pub fn is_unprivileged(&self) -> bool {
+        match (self.level, self.number) {
+            (IPPROTO_TCP, libc::TCP_CONGESTION) => true,
+            (SOL_SOCKET, libc::SO_PRIORITY) => matches!(self.value[..], [0..=6, 0, 0, 0]),
+            _ => all_groups()
+                .filter(|group| group.level == self.level)
+                .flat_map(|group| group.options)
+                .any(|(name, number, _)| *number == self.number && !PRIVILEGED.contains(name)),
+        }
+    }
+}
+
+fn all_groups() -> impl Iterator<Item = &'static OptionGroup> {
+    [&CHANGED_BY_DUMP].into_iter().chain(&GROUPS)
+}
+
 /// Socket options of one level, with a predicate for the sockets that they apply to.
 struct OptionGroup {
     level: i32,
@@ -56,9 +86,10 @@ const GROUPS: [OptionGroup; 11] = [
     OptionGroup { level: IPPROTO_IP, applies: |socket| socket.is_ip(), options: &[
         ("IP_TOS", 1, OFF), ("IP_TTL", 2, &[64]), ("IP_MTU_DISCOVER", 10, ON), ("IP_RECVERR", 11, OFF), ("IP_FREEBIND", 15, OFF),
         ("IP_TRANSPARENT", 19, OFF), ("IP_MINTTL", 21, OFF), ("IP_BIND_ADDRESS_NO_PORT", 24, OFF), ("IP_LOCAL_PORT_RANGE", 51, OFF),
+        ("IP_PKTINFO", 8, OFF),
     ] },
     OptionGroup { level: IPPROTO_IP, applies: |socket| socket.is_ip() && !socket.is_tcp(), options: &[
-        ("IP_HDRINCL", 3, OFF), ("IP_RECVOPTS", 6, OFF), ("IP_RETOPTS", 7, OFF), ("IP_PKTINFO", 8, OFF), ("IP_RECVTTL", 12, OFF),
+        ("IP_HDRINCL", 3, OFF), ("IP_RECVOPTS", 6, OFF), ("IP_RETOPTS", 7, OFF), ("IP_RECVTTL", 12, OFF),
         ("IP_RECVTOS", 13, OFF), ("IP_RECVORIGDSTADDR", 20, OFF), ("IP_CHECKSUM", 23, OFF), ("IP_RECVFRAGSIZE", 25, OFF),
         ("IP_RECVERR_RFC4884", 26, OFF), ("IP_MULTICAST_IF", 32, OFF), ("IP_MULTICAST_TTL", 33, ON), ("IP_MULTICAST_LOOP", 34, ON),
         ("IP_MULTICAST_ALL", 49, ALWAYS), ("IP_UNICAST_IF", 50, OFF),
@@ -86,7 +117,7 @@ const GROUPS: [OptionGroup; 11] = [
     ] },
     OptionGroup { level: IPPROTO_UDP, applies: |socket| socket.is_ip() && socket.protocol == IPPROTO_UDP, options: &[
         ("UDP_CORK", 1, OFF), ("UDP_NO_CHECK6_TX", 101, OFF), ("UDP_NO_CHECK6_RX", 102, OFF), ("UDP_SEGMENT", 103, OFF),
-        ("UDP_GRO", 104, OFF),
+        ("UDP_GRO", 104, OFF), ("UDP_ENCAP", 100, OFF),
     ] },
     OptionGroup { level: SOL_NETLINK, applies: |socket| socket.family == libc::AF_NETLINK, options: &[
         ("NETLINK_PKTINFO", 3, OFF), ("NETLINK_BROADCAST_ERROR", 4, OFF), ("NETLINK_NO_ENOBUFS", 5, OFF),
@@ -109,12 +140,12 @@ const GROUPS: [OptionGroup; 11] = [
 ];
 
 /// A socket descriptor with its family, type, protocol and listening state.
-pub(super) struct Socket<'a> {
-    pub(super) fd: BorrowedFd<'a>,
-    pub(super) family: i32,
-    pub(super) kind: i32,
-    pub(super) protocol: i32,
-    pub(super) listens: bool,
+pub struct Socket<'a> {
+    pub fd: BorrowedFd<'a>,
+    pub family: i32,
+    pub kind: i32,
+    pub protocol: i32,
+    pub listens: bool,
 }
 
 impl<'a> Socket<'a> {
@@ -130,6 +161,33 @@ impl<'a> Socket<'a> {
             protocol: number(libc::SO_PROTOCOL)?,
             listens: number(libc::SO_ACCEPTCONN)? != 0,
         })
+    }
+
+    /// Returns the options that a new socket needs to become like this one, in order.
+    pub fn options(&self) -> Vec<SocketOption> {
+        let mut options = Vec::new();
+        for &OptionGroup { level, options: specs, .. } in all_groups().filter(|group| (group.applies)(self)) {
+            for &spec @ (_, number, usual) in specs {
+                // An error means that the socket or the kernel doesn't support the option.
+                if let Ok(value) = read(self.fd, level, spec)
+                    && value != usual
+                {
+                    let value = value.into_iter().flat_map(i32::to_ne_bytes).collect();
+                    options.push(SocketOption { level, number, value });
+                }
+            }
+        }
+
+        if let Ok(algorithm) = tcp_congestion(self.fd)
+            && algorithm != DEFAULT_CONGESTION.trim()
+        {
+            options.push(SocketOption {
+                level: IPPROTO_TCP,
+                number: libc::TCP_CONGESTION,
+                value: algorithm.into(),
+            });
+        }
+        options
     }
 
     pub(super) fn is_ip(&self) -> bool {
@@ -153,8 +211,6 @@ pub(super) fn record_changed_by_dump(process: Process, fds: &[i32], into: &mut S
 
 /// Records the options of a socket that CRIU's dump leaves unchanged.
 pub(super) fn record(socket: &Socket<'_>, subject: FactSubject, side: Side, into: &mut Snapshot) {
-    static DEFAULT_CONGESTION: LazyLock<String> =
-        LazyLock::new(|| fs::read_to_string("/proc/sys/net/ipv4/tcp_congestion_control").unwrap_or_default());
     for group in GROUPS.iter().filter(|group| (group.applies)(socket)) {
         record_group(socket.fd, group, subject, into);
     }
@@ -181,7 +237,7 @@ pub(super) fn reapply(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
     if fact.name == CONGESTION {
         return Ok(set_tcp_congestion(fd, fact.value)?);
     }
-    let mut all = [&CHANGED_BY_DUMP].into_iter().chain(&GROUPS);
+    let mut all = all_groups();
     let found =
         all.find_map(|group| Some((group.level, *group.options.iter().find(|spec| spec.0 == fact.name)?)));
     let ((level, spec), wanted) = (found.ok_or_else(|| fact.malformed())?, fact.list::<i32>()?);
