@@ -15,6 +15,7 @@ mod inbox;
 mod layers;
 mod memory_stream;
 mod migration;
+mod pre_restore;
 mod release;
 mod requirements;
 mod restore;

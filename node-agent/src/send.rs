@@ -8,6 +8,7 @@
 //! ```
 
 mod accounting;
+mod engine;
 mod execs;
 mod freeze;
 mod frozen;
@@ -20,6 +21,7 @@ mod migration;
 mod pages;
 mod parallel;
 mod periodic;
+mod pre_restore;
 mod precopy;
 mod progress;
 mod stop_and_copy;
@@ -33,12 +35,13 @@ mod trees;
 mod version;
 mod volumes;
 
+pub(crate) use engine::{EngineChoice, PRE_RESTORE_SPEEDUP, USE_AUTO, is_plain_precopy};
 pub(crate) use frozen::{kill, retain_frozen};
 pub(crate) use history::PastCosts;
 pub(crate) use migration::send;
 pub(crate) use pages::serve_pages;
 pub(crate) use periodic::run_preflights;
-pub(crate) use task::DumpCandidate;
+pub(crate) use task::{DumpCandidate, blocks};
 pub(crate) use thaw::{resume, thaw};
 pub(crate) use throttle::{is_throttled, lift_throttle};
 pub(crate) use to_checkpoint::take_checkpoint;

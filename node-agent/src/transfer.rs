@@ -19,10 +19,10 @@ mod outbox;
 mod progress;
 
 pub(crate) use archive::{
-    Archive, ArchivePart, ArchiveReader, ArchiveWriter, METADATA_ARCHIVE, SidecarMetadata, TaskMetadata,
-    TreeChecksums,
+    Archive, ArchivePart, ArchiveReader, ArchiveWriter, METADATA_ARCHIVE, PRE_RESTORE_ARCHIVE,
+    SidecarMetadata, TaskMetadata, TreeChecksums,
 };
-pub(crate) use coding::{Pages, decode, encode, ranges, runs};
+pub(crate) use coding::{Pages, decode, decompress, encode, ranges, runs};
 pub(crate) use memfds::{announce_memfd, announced_memfd};
 pub(crate) use outbox::{Outbox, OutboxItem, Pacer, payload};
 pub(crate) use progress::{LiveProgress, Transfers};

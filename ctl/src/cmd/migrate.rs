@@ -111,6 +111,9 @@ struct MigrationParamsArgs {
     /// Bandwidth limit in bytes per second while the task is running, such as 50Mi
     #[arg(long, value_name = "BYTES", value_parser = parse_bandwidth)]
     bandwidth: Option<MemoryBytes>,
+    /// What recreates the processes on the target node
+    #[arg(long, value_enum)]
+    engine: Option<Engine>,
     /// What to verify on the target node before the migration commits
     #[arg(long, value_enum)]
     verify: Option<Verification>,
@@ -122,11 +125,21 @@ struct MigrationParamsArgs {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Verification {
-    /// Compare the kernel state of the restored processes with that of the originals
+    /// Compare the kernel state of the restored processes with that of the originals (CRIU only)
     State = wire::Verification::State as isize,
     /// Also compare checksums of all memory, files and volumes on the source and target nodes. The task stays
     /// frozen while both nodes read them
     Contents = wire::Verification::Contents as isize,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Engine {
+    /// Use pre-restore if it supports the task, and otherwise CRIU
+    Auto = wire::MigrationEngine::Auto as isize,
+    /// Dump and restore the processes while the task is frozen
+    Criu = wire::MigrationEngine::Criu as isize,
+    /// Build the processes while the task runs, for a much shorter freeze (experimental)
+    Prerestore = wire::MigrationEngine::Prerestore as isize,
 }
 
 /// Parses a duration of at least 1 ms.
@@ -170,6 +183,7 @@ impl MigrationParamsArgs {
             automatic: None,
             fallback: 0,
             mode: self.mode.map_or(0, |mode| mode as i32),
+            engine: self.engine.map_or(0, |engine| engine as i32),
             timeout: self.copy_timeout.and_then(time::duration),
             downtime_budget: self.downtime_budget.and_then(time::duration),
             max_downtime: self.max_downtime.and_then(time::duration),

@@ -93,7 +93,16 @@ pub(crate) fn migration_stats(migration: &wire::Migration) -> String {
         if_known(migration.memory_bytes, |amount| format!("memory {}", bytes(amount))),
         if_known(migration.throttle_percent.into(), |percent| format!("throttled by {percent}%")),
         if migration.files_renumbered { "files renumbered".to_owned() } else { String::new() },
+        format_engine(migration.engine(), &migration.engine_reason).unwrap_or_default(),
     ])
+}
+
+pub(crate) fn format_engine(engine: wire::MigrationEngine, reason: &str) -> Option<String> {
+    match (engine, reason) {
+        (wire::MigrationEngine::Unspecified, _) => None,
+        (_, "") => Some(format!("engine {}", enum_name::of(engine))),
+        _ => Some(format!("engine {} ({reason})", enum_name::of(engine))),
+    }
 }
 
 /// Renders a table of a migration's phases with the start offset and duration of each. The last phase has no

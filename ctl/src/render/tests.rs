@@ -165,6 +165,7 @@ fn params() -> wire::MigrationParams {
         timeout: from_ms(600_000),
         on_timeout: wire::OnTimeout::Cancel.into(),
         bandwidth_bytes_per_second: 200 << 20,
+        engine: wire::MigrationEngine::Auto.into(),
         verify: wire::Verification::State.into(),
     }
 }
@@ -186,6 +187,8 @@ fn copying() -> wire::Migration {
         bytes: 0,
         frozen_bytes: 0,
         files_renumbered: false,
+        engine: wire::MigrationEngine::Criu.into(),
+        engine_reason: "the task has sidecars".into(),
         memory_bytes: 0,
         freeze: None,
         sent: None,

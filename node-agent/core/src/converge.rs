@@ -178,6 +178,12 @@ impl PrecopyController {
         bytes(self.effective_bandwidth(), self.send_budget(fixed))
     }
 
+    /// Expects all memory to be pending again, which is then no reason to throttle the task.
+    pub fn start_over(&mut self) {
+        self.previous_remaining = None;
+        self.extra_rounds = 0;
+    }
+
     /// Decides the next pre-copy step after a scan for changed memory and files.
     pub fn next(&mut self, measured: &RoundMeasurement, trigger: FreezeTrigger) -> PrecopyDecision {
         self.rates.update(measured);

@@ -206,7 +206,7 @@ pub struct Bundle {
 
 impl Bundle {
     /// Whether the container manages a cgroup subtree of its own.
-    pub(crate) fn delegates_cgroup(&self) -> bool {
+    pub fn delegates_cgroup(&self) -> bool {
         self.spec.annotations().as_ref().is_some_and(|all| all.contains_key(DELEGATE_ANNOTATION))
     }
 
@@ -226,7 +226,7 @@ impl Bundle {
     }
 
     /// Whether the container's process has a TTY.
-    pub(crate) fn has_terminal(&self) -> bool {
+    pub fn has_terminal(&self) -> bool {
         self.spec.process().as_ref().is_some_and(|process| process.terminal() == Some(true))
     }
 

@@ -9,6 +9,7 @@ mod container;
 mod delete;
 mod events;
 mod filesystems;
+mod pre_restore;
 
 use crate::bundle::read_bundle;
 use crate::bundle::{Bundle, SPEC_FILE};

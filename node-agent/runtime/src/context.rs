@@ -13,7 +13,7 @@ use crate::protocol::{Refusal, refused};
 use crate::security::{SeccompFilter, allows_rseq};
 
 /// Returns the security context that the container would get if it were started on this node.
-pub(crate) fn security_context(bundle: &Bundle) -> Result<RestoreSecurityContext, Refusal> {
+pub fn security_context(bundle: &Bundle) -> Result<RestoreSecurityContext, Refusal> {
     let spec = &bundle.spec;
     let (process, linux) = (spec.process().clone().unwrap_or_default(), spec.linux().as_ref());
     let bounding = capability_set(process.capabilities().as_ref().and_then(|sets| sets.bounding().as_ref()));

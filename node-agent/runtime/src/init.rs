@@ -15,6 +15,7 @@
 //! If the shim dies, the socket closes and init exits.
 
 mod assemble;
+mod blank;
 mod paths;
 
 use std::convert::Infallible;
@@ -62,16 +63,26 @@ pub(crate) enum InitReport {
     Failed { refusal: Refusal },
 }
 
+/// What a container's init process executes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum InitProgram {
+    Command,
+    /// A program that only waits, from which a pre-restore builds the container's processes. It has all
+    /// capabilities in the container and no volumes, and its setup changes no file.
+    Blank,
+}
+
 /// The inputs of a container's init process, prepared by the container's shim.
 #[derive(Debug)]
 pub(crate) struct Init<'a> {
     pub bundle: &'a Bundle,
+    pub program: InitProgram,
     pub channel: Channel,
     /// The read end of the stdin pipe, if stdin is a pipe.
-    pub stdin: Option<OwnedFd>,
+    pub stdin: Option<&'a OwnedFd>,
     /// The write ends of the stdout and stderr pipes.
-    pub stdout: OwnedFd,
-    pub stderr: OwnedFd,
+    pub stdout: &'a OwnedFd,
+    pub stderr: &'a OwnedFd,
 }
 
 impl Init<'_> {
@@ -87,6 +98,9 @@ impl Init<'_> {
     fn execute(&self, joiner: CgroupJoiner) -> Result<Infallible, Refusal> {
         let program = self.prepare(joiner)?;
         self.wait_for_start()?;
+        if self.program == InitProgram::Blank {
+            return blank::execute(self.bundle);
+        }
         Ok(program.map_or_else(|| self.resolve_program(), Ok)?.execute()?)
     }
 
@@ -107,7 +121,7 @@ impl Init<'_> {
                 .and_then(|()| set_pdeathsig(Signal::SIGKILL))
                 .context("switch to root in the user namespace")?;
         }
-        let masked = assemble::assemble(self.bundle, rootfs)?;
+        let masked = assemble::assemble(self.bundle, rootfs, self.program)?;
         if let Some(name) = self.bundle.spec.hostname() {
             sethostname(name).context("set the hostname")?;
         }
@@ -115,8 +129,8 @@ impl Init<'_> {
         self.connect_stdio().context("set up stdio")?;
         let master = self.bundle.has_terminal().then(allocate_terminal);
         let master = master.transpose().context("allocate a terminal")?;
-        let program =
-            (self.bundle.role != ContainerRole::Main).then(|| self.resolve_program()).transpose()?;
+        let resolves_now = self.program == InitProgram::Command && self.bundle.role != ContainerRole::Main;
+        let program = resolves_now.then(|| self.resolve_program()).transpose()?;
         self.channel
             .send_with(&InitReport::Ready { masked }, master.as_ref().map(AsFd::as_fd).as_slice())
             .context("report to the container's shim")?;
@@ -158,8 +172,8 @@ impl Init<'_> {
     /// be checkpointed.
     fn connect_stdio(&self) -> io::Result<()> {
         match &self.stdin {
-            Some(pipe) => connect_stdio(pipe, &self.stdout, &self.stderr),
-            None => connect_stdio(File::open("/dev/null")?, &self.stdout, &self.stderr),
+            Some(pipe) => connect_stdio(pipe, self.stdout, self.stderr),
+            None => connect_stdio(File::open("/dev/null")?, self.stdout, self.stderr),
         }
     }
 }

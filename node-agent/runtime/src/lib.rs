@@ -52,6 +52,7 @@ pub use cgroup::{
 pub use client::{
     AdoptError, Adopted, Attachment, Container, ContainerEvents, CreateError, DeleteError, Runtime,
 };
+pub use context::security_context;
 pub use copy::CopyRequest;
 pub use device_numbers::{DeviceNumbers, SetupGuard};
 pub use exec::{Exec, ExecError, ExecExit, ExecRequest, ExecStdio};

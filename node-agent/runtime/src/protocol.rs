@@ -49,6 +49,13 @@ pub(crate) enum ShimRequest {
         /// The source's permit, if these are the source's own mounts ([`crate::Handover`]).
         permit: Option<PathBuf>,
     },
+    /// Create a blank init for a pre-restore ([`crate::init::InitProgram::Blank`]), on the attached mounts
+    /// of [`crate::Bundle::filesystems`]. CRIU keeps waiting.
+    CreateBlank,
+    /// Kill the blank init and all that was built from it, so that CRIU can restore the container.
+    DiscardBlank,
+    /// Take over the complete, frozen processes of a pre-restore, and wait at [`RestoreHook::PostRestore`].
+    AdoptBlank,
     /// Make a restored, frozen container acquire the file locks that its original held.
     TakeLocks,
     /// Execute the container's command.

@@ -95,11 +95,15 @@ pub(crate) struct Rootfs {
     pub empty: OwnedFd,
 }
 
-/// Prepares all mounts of the container that `bundle` describes, idmapped to the user namespace `userns`.
-pub(crate) fn prepare(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result<Rootfs, RootfsError> {
+/// Prepares the mounts of the container that `bundle` describes, idmapped to the user namespace `userns`.
+pub(crate) fn prepare(
+    bundle: &Bundle,
+    userns: Option<BorrowedFd<'_>>,
+    which: impl Fn(&MountPlan) -> bool,
+) -> Result<Rootfs, RootfsError> {
     Ok(Rootfs {
         root: clone_mount(&bundle.root_dir())?,
-        submounts: prepare_steps(bundle, userns, |_| true)?,
+        submounts: prepare_steps(bundle, userns, which)?,
         empty: empty_dir(bundle)?,
     })
 }

@@ -79,7 +79,7 @@ struct Shim {
     prepared: Option<PendingRestore>,
     /// Set if the container is restored on its original's own mounts.
     shared: Option<SharedFiles>,
-    /// A pidfd of the CRIU process, while a restore is in progress.
+    /// A pidfd of the process that a restore in progress depends on: CRIU, or a pre-restored init.
     restoring: Option<OwnedFd>,
     /// The agent's answer to the CRIU hook that is waiting: whether the restore may proceed.
     restore_verdict: Option<bool>,

@@ -8,6 +8,7 @@ use crate::machine::{ANONYMOUS_MINORS, Machine, any_loop_minor, kernel_id};
 use crate::transfer::Archive;
 use agent_core::identity::{ContainerIdentity, FileIdentity, IdentityRefusal, Renumbering, SourceMounts};
 use anyhow::{Context as _, Result, ensure};
+use container_checkpoint::locks::HeldLock;
 use container_checkpoint::manifest::DumpManifest;
 use container_checkpoint::pages::{MEMFDS_MAX, MemfdKind, SealedStore};
 use container_runtime::{Bundle, Handover};
@@ -38,7 +39,7 @@ pub(super) struct IncomingFilesystems {
     containers: Vec<(InstanceContainer, Bundle)>,
     loop_devices: BTreeMap<String, LoopDevice>,
     /// The containers' permits, if these are the source's own mounts.
-    permits: Vec<PathBuf>,
+    pub(super) permits: Vec<PathBuf>,
 }
 
 /// Unnamed files for the task's large deleted files, by container and mount point. They are created
@@ -157,13 +158,21 @@ impl IncomingFilesystems {
     }
 
     /// Fails if the task has taken a lock since its source inspected it, and a copy of the file would break it.
-    pub(super) fn check_late_locks(&self, machine: &Machine, identity: &FileIdentity) -> Result<()> {
+    pub(super) fn check_late_locks(
+        &self,
+        machine: &Machine,
+        identity: &FileIdentity,
+        mut described: Option<Vec<HeldLock>>,
+    ) -> Result<()> {
         if !self.permits.is_empty() {
             return Ok(());
         }
 
         for (member, _) in &self.containers {
-            let locks = DumpManifest::read(&dump_dir(machine, member))?.locks;
+            let locks = match described.take() {
+                Some(locks) => locks,
+                None => DumpManifest::read(&dump_dir(machine, member))?.locks,
+            };
             if let Some(lock) = locks.iter().find(|lock| lock.needs_birth_time) {
                 ensure!(
                     identity.allows_renumbering,

@@ -9,6 +9,7 @@
 //! error surfaces on the next send to that queue.
 
 use super::filesystems::IncomingFilesystems;
+use super::pre_restore::PreRestore;
 use super::requirements::check_grown_memory;
 use super::store::{PageWriter, StoreCommand};
 use super::unpack::{ArchiveDestination, IncomingTask, UnpackedArchive, unpack_round};
@@ -45,6 +46,7 @@ pub(crate) struct Inbox {
     metadata: Option<TaskMetadata>,
     checksums: Option<TreeChecksums>,
     page_writer: Option<PageWriter>,
+    pub(super) pre_restore: PreRestore,
     /// The thread that syncs received files to disk.
     flushing: Option<JoinHandle<()>>,
 }
@@ -55,11 +57,13 @@ pub(crate) struct ReceivedTask {
     /// The task's memory that was sent as separate pages, by container index. Empty if the CRIU images
     /// contain all memory.
     pub(crate) memory: BTreeMap<u32, SealedStore>,
+    pub(super) pre_restore: PreRestore,
 }
 
 impl Inbox {
     pub(super) fn new(target: &MigrationTarget, incoming: IncomingTask, files: IncomingFilesystems) -> Inbox {
         Inbox {
+            pre_restore: PreRestore::new(target, &incoming.id, files.permits.first().cloned()),
             target: target.clone(),
             incoming,
             bytes: 0,
@@ -196,7 +200,7 @@ impl Inbox {
             }
         }
         files.finish_trees()?;
-        files.check_late_locks(&self.target.machine, &self.incoming.identity)?;
+        files.check_late_locks(&self.target.machine, &self.incoming.identity, self.pre_restore.locks())?;
         clock.lap("receive");
         // If checksums are required but were not sent, an empty list makes verification fail.
         let required = (self.incoming.verify == Some(Verification::Contents)).then(TreeChecksums::new);
@@ -218,7 +222,7 @@ impl Inbox {
         self.target.lifecycle.workers.spawn(&self.incoming.id, move || drop(files));
         self.target.machine.failpoint("target-sealed").await?;
         let metadata = self.metadata.context("the migration source sent no task metadata")?;
-        Ok(ReceivedTask { metadata, memory })
+        Ok(ReceivedTask { metadata, memory, pre_restore: self.pre_restore })
     }
 }
 

@@ -86,7 +86,7 @@ async fn receive_pages(
                 let (done, settled) = oneshot::channel();
                 commands.send(StoreCommand::Barrier(done)).await.map_err(|_| over())?;
                 settled.await.map_err(|_| over())?;
-                let stored = MigrateStored { round: round.number, position: 0 };
+                let stored = MigrateStored { round: round.number, position: 0, pre_restore_failure: None };
                 respond(responses, migrate_response::Message::Stored(stored)).await;
             }
             other => bail!("unexpected message on a memory stream: {other:?}"),

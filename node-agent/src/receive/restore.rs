@@ -106,8 +106,8 @@ impl PreparedRestore {
     /// Gives the incoming task CPU priority and speeds up moving its processes into their cgroup. Called just
     /// before the source node freezes the task: the setup is too slow to do during the freeze, but must not
     /// stay in effect for long.
-    pub(crate) async fn prepare_for_freeze(&mut self) {
-        if self.fast_cgroup_attach.is_some() {
+    pub(crate) async fn prepare_for_freeze(&mut self, uses_criu: bool) {
+        if self.priority.is_some() {
             return;
         }
         let cgroup = self.target.machine.cgroup(&self.id);
@@ -115,10 +115,13 @@ impl PreparedRestore {
         let (target, id) = (self.target.clone(), self.id.clone());
         let prepared = tokio::task::spawn_blocking(move || {
             let priority = FreezePriority::new(&target.machine, &target.node, &id);
-            (priority, FastCgroupAttach::enable(&[dir]).wait_until_ready())
+            (priority, uses_criu.then(|| FastCgroupAttach::enable(&[dir]).wait_until_ready()))
         });
         // A failure only slows down the restore.
-        (self.priority, self.fast_cgroup_attach) = prepared.await.ok().unzip();
+        if let Ok((priority, fast_attach)) = prepared.await {
+            self.priority = Some(priority);
+            self.fast_cgroup_attach = fast_attach;
+        }
     }
 
     /// Undoes [`PreparedRestore::prepare_for_freeze`], in case the source has postponed its freeze.
@@ -145,6 +148,44 @@ impl PreparedRestore {
     pub(crate) async fn restore(&mut self, mut received: ReceivedTask, clock: &mut Stopwatch) -> Result<()> {
         self.on_source_frozen().await?;
         self.register_sidecars(&received.metadata)?;
+        let (target, id) = (&self.target.clone(), &self.id.clone());
+
+        let (pid, outgoing) = if received.pre_restore.is_used() {
+            self.complete_pre_restore(&mut received).await?
+        } else {
+            self.restore_with_criu(&mut received, clock).await?
+        };
+        clock.lap("restore processes");
+        resolve_peers(&target.machine, pid);
+        self.continue_totals(received.metadata.totals);
+        if let Some(health) = received.metadata.health {
+            save_health(&target.machine, id, &health);
+            let all = if self.sidecars.is_empty() { health.status } else { task_health(&target.machine, id) };
+            target.node.send_event(id, InstanceEvent::HealthChanged(all)).await;
+        }
+        let incoming = self.incoming.take().context("the task was already restored")?;
+        let packets = PacketBuffers { incoming, outgoing, frozen_us: received.metadata.frozen_us };
+        target.lifecycle.packets.put(id, packets);
+        Ok(())
+    }
+
+    /// Returns the PID of the task's init, and the packets that the task has sent.
+    async fn complete_pre_restore(&mut self, received: &mut ReceivedTask) -> Result<(i32, OutgoingBuffer)> {
+        self.target.machine.failpoint("target-joining").await?;
+        let (outgoing, ()) = tokio::try_join!(
+            received.pre_restore.complete(),
+            route_flows(&self.target.machine, &received.metadata)
+        )?;
+        let pid = wait_for_hook(&mut self.events, RestoreHook::PostRestore).await?;
+        self.target.machine.failpoint("target-restoring").await?;
+        Ok((pid, outgoing))
+    }
+
+    async fn restore_with_criu(
+        &mut self,
+        received: &mut ReceivedTask,
+        clock: &mut Stopwatch,
+    ) -> Result<(i32, OutgoingBuffer)> {
         let (target, id) = (&self.target.clone(), &self.id.clone());
         if !received.memory.is_empty() {
             target.node.send_event(id, InstanceEvent::Filling).await;
@@ -177,29 +218,17 @@ impl PreparedRestore {
             }
         }
         // Runs while CRIU creates the processes, none of which has executed yet.
-        let routed = target.machine.network()?.route_via_gateways(&received.metadata.flows).await;
-        routed.context("failed to route the task's external connections through their original node")?;
+        route_flows(&self.target.machine, &received.metadata).await?;
         let fast_attach = self.fast_cgroup_attach.take();
         // The drop joins a thread, so it blocks.
         tokio::task::spawn_blocking(move || drop(fast_attach));
-        self.await_processes(received.memory).await?;
+        self.await_processes(std::mem::take(&mut received.memory)).await?;
         target.machine.failpoint("target-restoring").await?;
         let namespace = netns_of(&init)?;
         let unblocked = blocking(move || Ok(loopback::unblock(namespace)?)).await;
         unblocked.context("failed to unblock the container's loopback interface")?;
-        clock.lap("restore processes");
-        resolve_peers(&target.machine, pid);
         wake_senders(&target.machine, id);
-        self.continue_totals(received.metadata.totals);
-        if let Some(health) = received.metadata.health {
-            save_health(&target.machine, id, &health);
-            let all = if self.sidecars.is_empty() { health.status } else { task_health(&target.machine, id) };
-            target.node.send_event(id, InstanceEvent::HealthChanged(all)).await;
-        }
-        let incoming = self.incoming.take().context("the task was already restored")?;
-        let packets = PacketBuffers { incoming, outgoing, frozen_us: received.metadata.frozen_us };
-        target.lifecycle.packets.put(id, packets);
-        Ok(())
+        Ok((pid, outgoing))
     }
 
     /// Runs before the commit, so that no scrape sees the counters start from zero.
@@ -295,6 +324,11 @@ impl Sidecar {
             .await
             .map_err(|error| self.member.error_context(error))
     }
+}
+
+async fn route_flows(machine: &Machine, metadata: &TaskMetadata) -> Result<()> {
+    let routed = machine.network()?.route_via_gateways(&metadata.flows).await;
+    routed.context("failed to route the task's external connections through their original node")
 }
 
 async fn start_restore(container: &Container, memory: Option<SealedStore>) -> Result<()> {

@@ -5,7 +5,7 @@ use super::restore::PreparedRestore;
 use super::store::StoreCommand;
 use crate::clock::Stopwatch;
 use crate::rpc::ResponseSender;
-use crate::transfer::METADATA_ARCHIVE;
+use crate::transfer::{METADATA_ARCHIVE, PRE_RESTORE_ARCHIVE};
 use anyhow::{Context as _, Result, anyhow, bail};
 use dray_linux::clock::unix_us;
 use dray_model::ids::MigrationId;
@@ -59,6 +59,12 @@ pub(crate) async fn receive_all(
             *clock = Stopwatch::start(Side::Target);
         }
         match request.message {
+            Some(Message::Chunk(chunk)) if chunk.archive == PRE_RESTORE_ARCHIVE => {
+                inbox.pre_restore.chunk(chunk).await?
+            }
+            Some(Message::Pages(pages)) if inbox.pre_restore.is_used() => {
+                inbox.pre_restore.pages(pages).await
+            }
             Some(Message::Chunk(chunk)) => {
                 if chunk.archive == METADATA_ARCHIVE {
                     ready.on_source_frozen().await?;
@@ -78,12 +84,13 @@ pub(crate) async fn receive_all(
                 ready.on_precopy_round();
                 let position = inbox.drain().await?;
                 inbox.flush();
-                let stored = MigrateStored { round: round.number, position };
+                let pre_restore_failure = inbox.pre_restore.drain().await;
+                let stored = MigrateStored { round: round.number, position, pre_restore_failure };
                 respond(responses, migrate_response::Message::Stored(stored)).await;
                 between_rounds = true;
             }
             Some(Message::Freezing(_)) => {
-                ready.prepare_for_freeze().await;
+                ready.prepare_for_freeze(!inbox.pre_restore.is_used()).await;
                 respond(responses, migrate_response::Message::Ready(unix_us())).await;
             }
             Some(Message::End(end)) => return inbox.finish(end.bytes, clock).await,

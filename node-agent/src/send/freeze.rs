@@ -1,6 +1,8 @@
-//! One attempt to freeze and dump a task: runs its [`steps`] on a worker thread, reports a long
-//! freeze to the leader, and records a task that is left frozen.
+//! One attempt to freeze and dump a task: runs its [`steps`] on a worker thread, and reports a
+//! long freeze to the leader.
 
+mod criu;
+mod pre_restore;
 mod steps;
 
 use std::convert::Infallible;
@@ -13,6 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::MigrationSource;
+use super::engine::Engine;
 use crate::instance::{dump_dir, remove_dump};
 pub(super) use steps::{CompletedDump, Freeze, FreezeAttempt, FreezeFailure, RemainingState, TaskState};
 
@@ -34,7 +37,10 @@ pub(super) async fn freeze_and_dump(
     let id = freeze.candidate.member.instance.clone();
 
     let (on_frozen, froze) = oneshot::channel();
-    let worker = tokio::task::spawn_blocking(move || freeze.run(remaining, on_frozen));
+    let worker = tokio::task::spawn_blocking(move || match remaining.engine {
+        Engine::Criu(engine) => freeze.run(engine, remaining.trees, on_frozen),
+        Engine::PreRestore(engine) => freeze.run(engine, remaining.trees, on_frozen),
+    });
     let joined = tokio::select! {
         biased;
         joined = worker => joined,

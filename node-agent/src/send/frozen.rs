@@ -4,7 +4,6 @@
 //! The state held for frozen containers is lost if the agent exits. That is safe: packets are retransmitted,
 //! and a container stays frozen even without the CRIU process that dumped it.
 
-use super::memory::MemorySender;
 use super::{MigrationSource, handover};
 use crate::instance::{FreezePriority, InstanceMap};
 use anyhow::{Context as _, Result};
@@ -14,7 +13,7 @@ use container_network::IncomingBuffer;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{DirtyTracking, Side};
-use parking_lot::Mutex;
+use std::any::Any;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::spawn_blocking;
@@ -51,20 +50,39 @@ impl InstanceMap<FrozenContainer> {
     }
 }
 
-/// A dumped task that CRIU still holds, and what has to last as long.
+/// A dumped task, and what has to last until it is killed or thawed.
 #[derive(Debug)]
 pub(super) struct HeldTask {
-    pub(super) dump: HeldDump,
-    /// Dropping these removes the write protection page by page, which must not delay anything.
-    pub(super) trackers: Arc<Mutex<Option<MemorySender>>>,
+    pub(super) processes: HeldProcesses,
     pub(super) _priority: FreezePriority,
 }
 
+/// What an engine keeps of a dumped task.
+#[derive(Debug)]
+pub(super) struct HeldProcesses {
+    pub(super) criu: Option<HeldDump>,
+    trackers: Option<Arc<dyn Any + Send + Sync>>,
+}
+
+impl HeldProcesses {
+    pub(super) fn new(trackers: Arc<dyn Any + Send + Sync>) -> Self {
+        Self { criu: None, trackers: Some(trackers) }
+    }
+}
+
+impl Drop for HeldProcesses {
+    /// The trackers remove the write protection page by page, which must not delay anything.
+    fn drop(&mut self) {
+        let trackers = self.trackers.take();
+        std::thread::spawn(move || drop(trackers));
+    }
+}
+
 impl HeldTask {
-    /// Kills or releases the task, and waits for CRIU to exit.
-    pub(super) async fn finish(self, action: PostDumpAction) -> Result<()> {
-        let finished = spawn_blocking(move || self.dump.finish(action)).await;
-        spawn_blocking(move || drop(self.trackers));
+    /// Makes CRIU kill or release the task, if it holds it, and waits for it to exit.
+    pub(super) async fn finish(mut self, action: PostDumpAction) -> Result<()> {
+        let Some(dump) = self.processes.criu.take() else { return Ok(()) };
+        let finished = spawn_blocking(move || dump.finish(action)).await;
 
         // Both the thaw and the removal of a container cope with whatever CRIU has left.
         if let Err(error) = finished.context("dump thread panicked")? {

@@ -18,8 +18,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Upper and lower bounds on the bytes of memory sent between two checks of the pre-copy deadline.
-const PART_BYTES_MAX: u64 = 16 << 20;
-const PART_BYTES_MIN: u64 = 256 << 10;
+pub(super) const PART_BYTES_MAX: u64 = 16 << 20;
+pub(super) const PART_BYTES_MIN: u64 = 256 << 10;
 /// Maximum number of page runs (contiguous address ranges) per message. That many take less than 1 MiB of the
 /// 8 MiB message size limit.
 const RUNS_MAX: usize = 64 << 10;
@@ -126,8 +126,7 @@ impl MemorySender {
     }
 
     fn send_part(&mut self, process: u32, pid: i32, part: &Ranges, frozen: bool) -> Result<()> {
-        let mut packing =
-            PageBatcher { outbox: &self.outbox, process, ranges: Ranges::new(), data: Vec::new() };
+        let mut packing = PageBatcher::new(&self.outbox, process);
         let tracker = tracker_of(&mut self.trackers, process)?;
         let read = match memfd_number(process) {
             Some(number) => tracker.read_memfd(number, part, &mut |batch| packing.add(batch)),
@@ -246,16 +245,28 @@ fn tracker_of(trackers: &mut BTreeMap<u32, DirtyPageTracker>, process: u32) -> R
 }
 
 /// Batches the memory pages of one process into messages for the migration's target.
-struct PageBatcher<'a> {
+pub(super) struct PageBatcher<'a> {
     outbox: &'a Outbox,
     process: u32,
     ranges: Ranges,
     data: Vec<u8>,
 }
 
-impl PageBatcher<'_> {
+impl<'a> PageBatcher<'a> {
+    pub(super) fn new(outbox: &'a Outbox, process: u32) -> Self {
+        Self { outbox, process, ranges: Ranges::new(), data: Vec::new() }
+    }
+
+    pub(super) fn switch_to(&mut self, process: u32) -> Result<()> {
+        if process != self.process {
+            self.send()?;
+            self.process = process;
+        }
+        Ok(())
+    }
+
     /// Adds memory pages to the current message, sending each message as it fills up.
-    fn add(&mut self, batch: PageBatch<'_>) -> Result<()> {
+    pub(super) fn add(&mut self, batch: PageBatch<'_>) -> Result<()> {
         let (mut address, mut bytes) = (batch.address, batch.bytes);
         while !bytes.is_empty() {
             let fitting = bytes.len().min(CHUNK_BYTES - self.data.len());
@@ -271,7 +282,7 @@ impl PageBatcher<'_> {
         Ok(())
     }
 
-    fn send(&mut self) -> Result<()> {
+    pub(super) fn send(&mut self) -> Result<()> {
         if self.data.is_empty() {
             return Ok(());
         }
@@ -283,21 +294,8 @@ impl PageBatcher<'_> {
 
 /// Splits a set of address ranges into parts that cover at most `bytes` bytes each.
 fn split_by_size(ranges: &Ranges, bytes: u64) -> Vec<Ranges> {
-    let (mut parts, mut part, mut free) = (Vec::new(), Ranges::new(), bytes);
-    for mut span in ranges.iter() {
-        while !span.is_empty() {
-            let end = span.end.min(span.start + free);
-            part.insert(Span { end, ..span });
-            free -= end - span.start;
-            span.start = end;
-            if free == 0 {
-                parts.push(std::mem::take(&mut part));
-                free = bytes;
-            }
-        }
-    }
-    parts.extend(Some(part).filter(|part| !part.is_empty()));
-    parts
+    let mut rest = ranges.clone();
+    std::iter::from_fn(|| rest.split_off_first(bytes)).collect()
 }
 
 /// Splits a set of address ranges into parts of at most `runs` contiguous ranges each.

@@ -9,16 +9,18 @@
 //! A failure before the freeze leaves the container unchanged. After the freeze, only [`thaw::thaw`] resumes
 //! the container and only [`super::kill`] terminates it, each as decided in the Raft log.
 
+use super::engine::{CriuEngine, Engine, EngineChoice, Fallback, is_plain_precopy};
 use super::execs::ExecEviction;
 use super::freeze::{
     CompletedDump, Freeze, FreezeAttempt, FreezeFailure, RemainingState, TaskState, freeze_and_dump,
 };
 use super::frozen::FrozenContainer;
 use super::memory::MemorySender;
+use super::pre_restore::PreRestoreSender;
 use super::precopy::Precopy;
 use super::progress::ProgressReporter;
 use super::stream::MigrationStream;
-use super::task::{DumpCandidate, ensure_no_blockers};
+use super::task::{DumpCandidate, blocks, ensure_no_blockers};
 use super::throttle::{Throttle, lift_throttle};
 use super::transient::TransientBlockers;
 use super::trees::FileSender;
@@ -36,16 +38,19 @@ use dray_linux::clock::unix_ms;
 use dray_model::NodeName;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
-use dray_model::migration::{MigrationParams, MigrationStats};
-use dray_model::spec::{MigrationMode, OnTimeout};
+use dray_model::migration::{FreezeTrigger, MigrationParams, MigrationStats};
+use dray_model::spec::{MigrationEngine, MigrationMode, OnTimeout};
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
+use tokio::task::block_in_place;
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of times to retry freezing a container after a transient condition prevents its dump, such
 /// as a TCP handshake in progress.
 const MAX_FREEZE_RETRIES: u32 = 24;
+/// Number of freezes in which pre-restore may find something unsupported, which is often short-lived.
+const PRE_RESTORE_ATTEMPTS: u32 = 4;
 /// Number of attempts to freeze a container that are retried if a socket has an unread UDP datagram. Later
 /// attempts let CRIU drop the datagram, as a network might.
 const DATAGRAM_WAIT_ATTEMPTS: u32 = 6;
@@ -176,6 +181,7 @@ pub(super) async fn preflight(
         blockers.retain(|blocker| !waits || blocker.timeout().is_none());
         let (counts, limit_ms) = (&candidate.report.counts, params.predicted_freeze_limit_ms());
         blockers.extend(history.and_then(|history| history.check_freeze(&id.task, counts, limit_ms)));
+        blockers.retain(|blocker| blocks(blocker, params.engine));
         ensure_no_blockers(&blockers)?;
         lift_throttle(machine, id)?;
         // Each round flushes the volumes. Under I/O limits that would be slow, and a flush can't be
@@ -199,7 +205,7 @@ pub(super) struct OutgoingTransfer<'a> {
 
 enum FreezeOutcome {
     Dumped(Box<CompletedDump>),
-    /// The task forked at the last moment, and its copy wouldn't fit. It is running again.
+    /// The task is running again. It has forked and its copy wouldn't fit, or the engine has changed.
     Postponed(Box<RemainingState>),
 }
 
@@ -245,11 +251,47 @@ impl OutgoingTransfer<'_> {
 
     fn open_senders(&self) -> Result<RemainingState> {
         Ok(RemainingState {
-            memory: dirty_tracking(self.request.params)
-                .map(|dirty_tracking| self.memory_sender(dirty_tracking)),
-            postcopy_threshold_bytes: None,
+            engine: block_in_place(|| self.choose_engine())?,
             trees: FileSender::open(self.source, self.id, &self.candidate, &self.stream)?,
         })
+    }
+
+    fn choose_engine(&self) -> Result<Engine> {
+        let params = self.request.params;
+        let memory = dirty_tracking(params).map(|tracking| self.memory_sender(tracking));
+        let criu = CriuEngine { memory, ..CriuEngine::default() };
+
+        // A late fallback would copy all memory while the rest of a group is frozen.
+        let is_alone = self
+            .request
+            .migration
+            .as_ref()
+            .is_some_and(|migration| migration.freeze == FreezeTrigger::WhenReady);
+        let is_plain = is_alone && is_plain_precopy(params);
+
+        match EngineChoice::new(&self.source.machine, &self.candidate, params.engine, is_plain) {
+            EngineChoice::Criu => Ok(Engine::Criu(criu)),
+            EngineChoice::Unsupported(cause) => self.fallback(criu).take(&cause),
+            EngineChoice::PreRestore(source) => {
+                let sender = PreRestoreSender::new(*source, self.stream.outbox.clone());
+                Ok(Engine::pre_restore(sender, self.fallback(criu)))
+            }
+        }
+    }
+
+    fn fallback(&self, criu: CriuEngine) -> Fallback {
+        let params = self.request.params;
+        if params.engine == MigrationEngine::PreRestore {
+            return Fallback::Forbidden;
+        }
+
+        let report = &self.candidate.report;
+        let limit_ms = params.predicted_freeze_limit_ms();
+        let too_slow = self.source.history.check_freeze(&self.id.task, &report.counts, limit_ms);
+        match report.blockers.iter().chain(&too_slow).find(|blocker| blocker.timeout().is_none()) {
+            Some(blocker) => Fallback::Blocked(blocker.clone()),
+            None => Fallback::Criu(criu),
+        }
     }
 
     fn transient_blockers(&self) -> TransientBlockers {
@@ -285,7 +327,7 @@ impl OutgoingTransfer<'_> {
             migration: request.migration.clone(),
             connections: self.connections(),
             stream: stream.clone(),
-            memory: remaining.memory,
+            engine: remaining.engine,
             trees: remaining.trees,
             throttle: throttle.clone(),
             converge: PrecopyController::new(policy, costs.bandwidth),
@@ -324,20 +366,29 @@ impl OutgoingTransfer<'_> {
 
         let (result, precopy) = blocking(move || Ok((precopy.run(), precopy))).await?;
         let Precopy {
-            memory, trees, rounds, throttle_percent, converge, fixed_freeze_cost, blockers, ..
+            mut engine,
+            trees,
+            rounds,
+            throttle_percent,
+            converge,
+            fixed_freeze_cost,
+            blockers,
+            ..
         } = precopy;
         (stats.rounds, stats.throttle_percent) = (rounds, throttle_percent);
         if let Err(error) = result {
             // Dropping the senders releases the task's page tracking, which can take long.
-            tokio::task::spawn_blocking(move || drop((memory, trees))).await?;
+            tokio::task::spawn_blocking(move || drop((engine, trees))).await?;
             return Err(error);
         }
         if !stats.rounds.is_empty() {
             self.source.history.record_bandwidth(&self.request.to, converge.bandwidth());
         }
         let is_postcopy = self.request.migration.is_some() && self.request.params.is_postcopy();
-        let postcopy_threshold_bytes = is_postcopy.then(|| converge.budget_bytes(fixed_freeze_cost));
-        Ok((RemainingState { memory, postcopy_threshold_bytes, trees }, blockers))
+        if is_postcopy && let Engine::Criu(criu) = &mut engine {
+            criu.postcopy_threshold_bytes = Some(converge.budget_bytes(fixed_freeze_cost));
+        }
+        Ok((RemainingState { engine, trees }, blockers))
     }
 
     /// Returns whether the freeze must wait for closed sockets to finish sending. Not for checkpoints, which
@@ -366,6 +417,7 @@ impl OutgoingTransfer<'_> {
     ) -> Result<FreezeOutcome, TransferFailure> {
         let (source, ip) = (self.source, self.request.ip);
         let mut tries = 0;
+        let mut unsupported = 0;
         loop {
             let settle = if tries == 0 { Duration::ZERO } else { CONNECTION_SETTLE_TIME };
             let attempt = FreezeAttempt {
@@ -373,6 +425,8 @@ impl OutgoingTransfer<'_> {
                 settle,
                 wait_for_datagrams: tries < DATAGRAM_WAIT_ATTEMPTS,
                 wait_for_closed_sockets: self.waits_for_closed_sockets(),
+                needs_inspection: !remaining.engine.is_pre_restore()
+                    || !waits_for_blockers(self.request.migration.as_ref()),
                 is_limited: self.request.params.max_downtime_ms.is_some(),
                 cancel: self.cancel.clone(),
             };
@@ -388,7 +442,7 @@ impl OutgoingTransfer<'_> {
                 Err(failure) => failure,
             };
 
-            let (packets, kept) = match *task {
+            let (packets, mut kept) = match *task {
                 TaskState::Retryable(packets, kept) => (packets, kept),
                 TaskState::Running => return Err(failed_while_running(cause)),
                 TaskState::Frozen(packets) => {
@@ -400,12 +454,19 @@ impl OutgoingTransfer<'_> {
             tracing::info!(instance = %self.id, tries, "retrying freeze after a transient blocker: {cause:#}");
             let thawed = thaw::thaw_detached(source, self.id, ip, Some(packets)).await;
             thawed.map_err(|cause| TransferFailure::new(cause, true))?;
+            self.candidate.clear_dumps().map_err(failed_while_running)?;
+
+            unsupported += u32::from(cause.is::<checkpoint_prerestore::Error>());
+            if unsupported == PRE_RESTORE_ATTEMPTS {
+                block_in_place(|| kept.engine.fall_back(&cause)).map_err(failed_while_running)?;
+                return Ok(FreezeOutcome::Postponed(kept));
+            }
             if tries == MAX_FREEZE_RETRIES || self.cancel.is_cancelled() {
                 return Err(failed_while_running(cause));
             }
             tokio::time::sleep(FREEZE_RETRY_DELAY * 2_u32.pow(tries.min(3))).await;
-            self.candidate.clear_dumps().map_err(failed_while_running)?;
-            if self.candidate.is_over_memory_limit() {
+
+            if !kept.engine.is_pre_restore() && self.candidate.is_over_memory_limit() {
                 if !waits_for_blockers(self.request.migration.as_ref()) {
                     return Err(failed_while_running(cause));
                 }

@@ -6,6 +6,7 @@
 //! the task gets the dry run's check instead, at once and until it has no blockers.
 
 use super::MigrationSource;
+use super::engine::EngineChoice;
 use super::task::DumpCandidate;
 use crate::machine::Machine;
 use agent_core::{InstanceEvent, StatusReports};
@@ -14,6 +15,7 @@ use container_checkpoint::preflight::{Blocker, summarize};
 use dray_model::assignment::TaskReport;
 use dray_model::ids::InstanceId;
 use dray_model::migration::predicted_freeze_limit_ms;
+use dray_model::spec::{MigrationEngine, MigrationMode, OnTimeout};
 use dray_model::task::{Migratability, TaskPhase, TransferPhase};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -155,25 +157,38 @@ fn find_blockers(
 ) -> Result<Vec<Blocker>> {
     let assignment = source.node.assignment();
     let inspect = if is_thorough { DumpCandidate::inspect } else { DumpCandidate::inspect_passively };
-    let DumpCandidate { mut report, files, .. } =
-        inspect(machine, id)?.for_migration(machine, &assignment)?;
+    let candidate = inspect(machine, id)?.for_migration(machine, &assignment)?;
 
     let policy = assignment.workloads.get(&id.task.workload).map(|workload| &workload.spec.migration);
     if policy.is_some_and(|policy| !policy.allow_file_renumbering) {
-        files.check_renumbering(machine)?;
+        candidate.files.check_renumbering(machine)?;
     }
 
-    report.blockers.extend(source.check_lowered_limits(id)?);
+    let mut blockers = candidate.report.blockers.clone();
+    blockers.extend(source.check_lowered_limits(id)?);
     // A dry run only warns about these.
-    report.blockers.retain(|blocker| !blocker.is_exec() && !blocker.is_passing_fork());
+    blockers.retain(|blocker| !blocker.is_exec() && !blocker.is_passing_fork());
 
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let limit_ms = policy.map(|policy| {
         predicted_freeze_limit_ms(ms(policy.downtime_budget), policy.max_downtime.map(ms), policy.on_timeout)
     });
-    let long_freeze =
-        limit_ms.and_then(|limit_ms| source.history.check_freeze(&id.task, &report.counts, limit_ms));
-    Ok(report.blockers.into_iter().chain(long_freeze).collect())
+    let long_freeze = limit_ms
+        .and_then(|limit_ms| source.history.check_freeze(&id.task, &candidate.report.counts, limit_ms));
+    blockers.extend(long_freeze);
+
+    let Some(policy) = policy else { return Ok(blockers) };
+    let is_forced = policy.engine == MigrationEngine::PreRestore;
+    if is_forced || blockers.iter().any(Blocker::only_blocks_criu) {
+        let is_plain = matches!(policy.mode, MigrationMode::Auto | MigrationMode::PreCopy)
+            && policy.on_timeout != OnTimeout::PostCopy;
+        match EngineChoice::new(machine, &candidate, policy.engine, is_plain) {
+            EngineChoice::PreRestore(_) => blockers.retain(|blocker| !blocker.only_blocks_criu()),
+            EngineChoice::Unsupported(cause) if is_forced => return Err(cause),
+            EngineChoice::Unsupported(_) | EngineChoice::Criu => {}
+        }
+    }
+    Ok(blockers)
 }
 
 #[cfg(test)]

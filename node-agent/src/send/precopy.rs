@@ -9,7 +9,7 @@
 //! CPU quota is restored.
 
 use super::MigrationSource;
-use super::memory::MemorySender;
+use super::engine::Engine;
 use super::parallel::StreamScaler;
 use super::progress::ProgressReporter;
 use super::stream::MigrationStream;
@@ -23,7 +23,8 @@ use agent_core::connections::ConnectionScaler;
 use agent_core::converge::{
     FileMeasurement, PrecopyAction, PrecopyController, PrecopyDecision, RoundMeasurement,
 };
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use checkpoint_prerestore::Unsupported;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::{InstanceId, MigrationId};
 use dray_model::migration::{FreezeTrigger, PreCopyRound};
@@ -35,6 +36,9 @@ use tokio_util::sync::CancellationToken;
 /// How many times per second a pre-copy round checks its deadline.
 const DEADLINE_CHECKS_PER_SECOND: u64 = 4;
 
+/// The second sends what has changed during the first, which is long.
+const CATCH_UP_ROUNDS: u32 = 2;
+
 /// The pre-copy state of one task.
 pub(super) struct Precopy {
     pub(super) source: MigrationSource,
@@ -43,8 +47,7 @@ pub(super) struct Precopy {
     pub(super) migration: Option<MigrationAssignment>,
     pub(super) connections: ConnectionScaler,
     pub(super) stream: MigrationStream,
-    /// Sends the task's memory. `None` if the CRIU images contain all of its memory.
-    pub(super) memory: Option<MemorySender>,
+    pub(super) engine: Engine,
     pub(super) trees: FileSender,
     pub(super) throttle: Throttle,
     pub(super) converge: PrecopyController,
@@ -91,6 +94,9 @@ impl Precopy {
         loop {
             let decision = self.scan_and_decide(&mut state)?;
             match decision.action {
+                PrecopyAction::Freeze | PrecopyAction::Force if self.engine.needs_round() => {
+                    self.round(&mut state, Duration::ZERO)?;
+                }
                 PrecopyAction::Freeze | PrecopyAction::Force if self.should_postpone_freeze(&state)? => {
                     let pause = self.blockers.pause();
                     match self.converge.is_precopy() {
@@ -98,7 +104,12 @@ impl Precopy {
                         false => self.sleep(pause)?,
                     }
                 }
+
                 PrecopyAction::Freeze | PrecopyAction::Force => {
+                    if self.engine.is_pre_restore() && !self.catch_up(&mut state)? {
+                        continue;
+                    }
+
                     self.stream.outbox.lift_limit();
                     tracing::info!(instance = %self.id, rounds = self.rounds.len(), reason = &*decision.reason, "freezing task");
                     return self.source.machine.failpoint_blocking("source-converged");
@@ -116,9 +127,30 @@ impl Precopy {
         }
     }
 
+    /// Sends what has changed during the search for blockers, which takes longer than a pre-restore's
+    /// freeze. Returns `false` if CRIU has taken over.
+    fn catch_up(&mut self, state: &mut RoundState) -> Result<bool> {
+        for _ in 0..CATCH_UP_ROUNDS {
+            if !state.converged || is_urgent(&self.source, self.migration_id()) {
+                break;
+            }
+            self.pending()?;
+            self.round(state, Duration::ZERO)?;
+            if !self.engine.is_pre_restore() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn fall_back(&mut self, cause: &anyhow::Error) -> Result<()> {
+        self.converge.start_over();
+        self.engine.fall_back(cause)
+    }
+
     fn should_postpone_freeze(&mut self, state: &RoundState) -> Result<bool> {
         let is_late = state.began.elapsed() >= self.converge.timeout();
-        self.blockers.should_wait(is_late || is_urgent(&self.source, self.migration_id()))
+        self.blockers.should_wait(self.engine.kind(), is_late || is_urgent(&self.source, self.migration_id()))
     }
 
     /// Sends the container logs. They are sent before the freeze even without pre-copy rounds, because
@@ -137,15 +169,12 @@ impl Precopy {
         let now = Instant::now();
         let (memory_bytes, files) = self.pending()?;
         let pending_bytes = memory_bytes.saturating_add(files.send_bytes);
-        let shared_memory_cost =
-            self.memory.as_ref().map_or(Duration::ZERO, MemorySender::shared_memory_cost);
         let measured = RoundMeasurement {
             elapsed: state.began.elapsed(),
             memory_bytes,
             files,
             dirtied_in: state.scanned.replace(now).map_or(Duration::ZERO, |before| now - before),
-            // A fixed cost measured for this task already includes the time for shared memory.
-            fixed: self.fixed_freeze_cost.max(shared_memory_cost),
+            fixed: self.engine.fixed_cost(self.fixed_freeze_cost),
             ..state.measured
         };
         if let Some(round) = self.rounds.last_mut() {
@@ -171,7 +200,7 @@ impl Precopy {
         if !self.converge.is_precopy() {
             return Ok((0, FileMeasurement::default()));
         }
-        let memory_bytes = self.memory.as_mut().map_or(Ok(0), MemorySender::scan)?;
+        let memory_bytes = self.engine.scan()?;
         Ok((memory_bytes, self.trees.scan()?))
     }
 
@@ -180,7 +209,7 @@ impl Precopy {
     fn round(&mut self, state: &mut RoundState, pause: Duration) -> Result<()> {
         let started = Instant::now();
         let number = self.round_number();
-        if self.memory.as_mut().is_some_and(|memory| std::mem::take(&mut memory.has_new_memfds)) {
+        if self.engine.take_new_memfds() {
             self.stream.outbox.put(OutboxItem::round(number))?;
             self.wait_stored(number, None)?;
         }
@@ -189,6 +218,10 @@ impl Precopy {
         let (source, migration) = (self.source.clone(), self.migration_id());
         let should_continue =
             || Instant::now() < until && !cancel.is_cancelled() && !is_urgent(&source, migration);
+        if self.engine.needs_round() {
+            self.send_mount_points(number, &should_continue)?;
+        }
+
         let part_bytes = self.converge.effective_bandwidth() / DEADLINE_CHECKS_PER_SECOND;
         let scaler = self.migration.as_ref().map(|migration| StreamScaler {
             machine: &self.source.machine,
@@ -197,9 +230,17 @@ impl Precopy {
             connections: RefCell::new(&mut self.connections),
             since: Cell::new((Instant::now(), self.stream.outbox.sent().memory)),
         });
-        let scale_and_continue = || should_continue() && scaler.as_ref().is_none_or(StreamScaler::sample);
-        if let Some(memory) = &mut self.memory {
-            memory.send_while(part_bytes, &scale_and_continue)?;
+        // A pre-restore's pages must stay in order with its updates.
+        let is_ordered = self.engine.is_pre_restore();
+        let scale_and_continue =
+            || should_continue() && (is_ordered || scaler.as_ref().is_none_or(StreamScaler::sample));
+        match self.engine.send_while(part_bytes, &scale_and_continue) {
+            Err(cause)
+                if matches!(cause.downcast_ref(), Some(checkpoint_prerestore::Error::Unsupported(_))) =>
+            {
+                self.fall_back(&cause)?
+            }
+            sent => sent?,
         }
         self.trees.send_while(&should_continue)?;
         // Wait until the target has stored the pages that were sent on the parallel streams.
@@ -224,6 +265,17 @@ impl Precopy {
         self.sleep(pause.saturating_sub(took))
     }
 
+    /// Sends the file trees, in which a pre-restore mounts and maps from its first update on.
+    fn send_mount_points(&mut self, round: u32, should_continue: &dyn Fn() -> bool) -> Result<()> {
+        self.trees.send_trees_while(should_continue)?;
+        if !should_continue() {
+            return self.fall_back(&checkpoint_prerestore::Error::from(Unsupported::NoTime).into());
+        }
+
+        self.stream.outbox.put(OutboxItem::round(round))?;
+        self.wait_stored(round, None).map(drop)
+    }
+
     /// Waits for `work`, and fails if the transfer is canceled first. The stream is not used after that, so
     /// `work` need not be cancel-safe.
     fn block_on<T>(&self, work: impl Future<Output = T>) -> Result<T> {
@@ -244,10 +296,10 @@ impl Precopy {
 
     /// Waits until the migration's target acknowledges that it has stored a pre-copy round. Returns `false`
     /// if `deadline` passes first.
-    fn wait_stored(&self, number: u32, deadline: Option<Instant>) -> Result<bool> {
+    fn wait_stored(&mut self, number: u32, deadline: Option<Instant>) -> Result<bool> {
         let mut assignment = self.source.node.watch_assignment();
-        let mut stored = std::pin::pin!(self.stream.stored());
         let stored = self.block_on(async {
+            let mut stored = std::pin::pin!(self.stream.stored());
             loop {
                 tokio::select! {
                     // Cancel-safe: if the deadline ends the wait, the acknowledgment is no longer needed.
@@ -265,6 +317,9 @@ impl Precopy {
         })??;
         let Some(stored) = stored else { return Ok(false) };
         ensure!(stored.round == number, "the target acknowledged round {}, expected {number}", stored.round);
+        if let Some(failure) = stored.pre_restore_failure {
+            self.fall_back(&anyhow!(failure))?;
+        }
         Ok(true)
     }
 

@@ -14,13 +14,14 @@ use crate::transfer::{Archive, OutboxItem, SidecarMetadata, TaskMetadata};
 use agent_core::counters::Totals;
 use anyhow::{Context as _, Result};
 use container_checkpoint::criu::image::has_link_remaps;
-use container_checkpoint::dump::DumpPhases;
 use container_checkpoint::files::TreeSender as Tree;
 use container_network::Flow;
 use dray_linux::clock::unix_us;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{MigrationStats, MigrationStep, Side};
+use dray_model::spec::MigrationEngine;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
@@ -38,13 +39,13 @@ pub(super) async fn send_final_state(
 ) -> Result<MigrationStats> {
     let (began_us, started) = (unix_us(), Instant::now());
     let id = &candidate.member.instance;
-    if dumped.phases.dump > FLOWS_AGE_MAX {
+    if are_flows_stale(&dumped) {
         dumped.flows = external_flows(source, id, Duration::ZERO);
     }
     let totals = final_totals(&source.machine, candidate);
     let SentFiles { mut trees, mut volumes, began_us: files_us, took: files } =
         (&mut dumped.trees).await.context("worker thread panicked")??;
-    let memory_bytes = (&mut dumped.memory).await.context("worker thread panicked")?;
+    let memory_bytes = (&mut dumped.processes.memory).await.context("worker thread panicked")?;
     let memory_bytes = memory_bytes.context("failed to send the remaining memory")?;
     source.frozen.record_wait(id, started.elapsed());
     let flows = (&mut dumped.flows).await.context("worker thread panicked")??;
@@ -53,10 +54,7 @@ pub(super) async fn send_final_state(
     let health = load_health(&source.machine, id);
     let frozen_us = stream.target_time(dumped.frozen_us);
     let metadata = TaskMetadata { frozen_us, health, flows, secondary_containers, totals };
-    let dumps: Vec<_> = candidate
-        .all()
-        .map(|one| (Archive::Checkpoint.for_container(one.member.secondary_name()), one.spec.images.clone()))
-        .collect();
+    let dumps = dump_archives(candidate, dumped.processes.engine);
     let (outbox, with_checksums) = (stream.outbox.clone(), candidate.spec.checksums);
     let send_rest = move |machine: &Machine| {
         let mut writer = outbox.archive(Archive::Metadata.to_string());
@@ -104,9 +102,25 @@ pub(super) async fn send_final_state(
         bytes,
         files_renumbered: stream.renumbers_files,
         frozen_bytes: bytes.total().saturating_sub(dumped.sent_before),
-        memory_bytes: memory_bytes + dumped.image_bytes,
+        memory_bytes: memory_bytes + dumped.processes.image_bytes,
+        engine: Some(dumped.processes.engine),
+        engine_reason: dumped.processes.engine_reason,
         ..MigrationStats::default()
     })
+}
+
+/// CRIU dumps after the connections have been listed, and a pre-restore describes before.
+fn are_flows_stale(CompletedDump { processes, .. }: &CompletedDump) -> bool {
+    let since_stop: Duration = processes.steps.iter().skip(1).map(|(_, took)| *took).sum();
+    processes.engine == MigrationEngine::Criu && since_stop > FLOWS_AGE_MAX
+}
+
+/// A pre-restore has files to send only for `verify: contents`.
+fn dump_archives(candidate: &DumpCandidate, engine: MigrationEngine) -> Vec<(Archive, PathBuf)> {
+    let with_files = candidate.all().filter(|one| engine == MigrationEngine::Criu || one.spec.checksums);
+    with_files
+        .map(|one| (Archive::Checkpoint.for_container(one.member.secondary_name()), one.spec.images.clone()))
+        .collect()
 }
 
 /// Collects the health and exit state of a task's sidecars and init containers, to send to the migration's
@@ -148,11 +162,11 @@ fn final_totals(machine: &Machine, candidate: &DumpCandidate) -> JoinHandle<BTre
 }
 
 fn dump_steps(dumped: &CompletedDump) -> Vec<MigrationStep> {
-    let DumpPhases { freeze, dump, snapshot, .. } = dumped.phases;
-    let after = |took: Duration| dumped.frozen_us.saturating_add(micros(took));
-    vec![
-        step(Side::Source, "freeze", dumped.frozen_us, freeze),
-        step(Side::Source, "snapshot", after(freeze), snapshot),
-        step(Side::Source, "dump", after(freeze + snapshot), dump.saturating_sub(snapshot)),
-    ]
+    let mut started_us = dumped.frozen_us;
+    let mut steps = Vec::new();
+    for &(name, took) in &dumped.processes.steps {
+        steps.push(step(Side::Source, name, started_us, took));
+        started_us += micros(took);
+    }
+    steps
 }

@@ -20,7 +20,7 @@ use dray_linux::mount_view::MountView;
 use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{DirtyTracking, MigrationParams};
-use dray_model::spec::{HostPath, Verification};
+use dray_model::spec::{HostPath, MigrationEngine, Verification};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -293,12 +293,13 @@ impl DumpCandidate {
         Ok(all.blockers)
     }
 
+    /// Fails if the frozen containers hold a lock that other nodes can see.
+    pub(super) fn check_shared_locks(&self) -> Result<()> {
+        self.all().try_for_each(|one| ensure_no_blockers(&find_shared_locks(&one.spec, &one.shared_mounts)?))
+    }
+
     /// Fails if the containers were frozen in a transient state that must not be dumped.
     pub(super) fn check_frozen(&self) -> Result<()> {
-        for one in self.all() {
-            ensure_no_blockers(&find_shared_locks(&one.spec, &one.shared_mounts)?)?;
-        }
-
         self.check_each(|spec| Ok(inspect_frozen(spec.init, &spec.freezer)?.into_iter().collect()))
     }
 
@@ -335,6 +336,11 @@ fn dangling_watches(machine: &Machine, member: &InstanceContainer, spec: &DumpSp
     let view = MountView::of(spec.init)?;
     let paths = watches::dangling(&view.root(), &layers, &spec.freezer.pids()?)?;
     Ok(paths.into_iter().map(|path| Blocker::DanglingWatch { path }).collect())
+}
+
+/// Returns whether a blocker applies to an engine.
+pub(crate) fn blocks(blocker: &Blocker, engine: MigrationEngine) -> bool {
+    engine == MigrationEngine::Criu || !blocker.only_blocks_criu()
 }
 
 /// Returns an error that describes the blockers, if there are any.

@@ -20,6 +20,7 @@ use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
 use dray_model::checkpoint::{CheckpointFile, CheckpointStats};
 use dray_model::ids::InstanceId;
 use dray_model::migration::{MigrationParams, MigrationStats};
+use dray_model::spec::MigrationEngine;
 use dray_proto::internal::migrate_request::Message;
 use dray_proto::internal::{MigrateResponse, MigrateStored, migrate_response};
 use futures::StreamExt as _;
@@ -69,6 +70,8 @@ impl CheckpointJob<'_> {
             return Err(failed_while_running(anyhow!("this node is not assigned to take the checkpoint")));
         };
         let CheckpointJob { source, id, cancel, .. } = *self;
+        // A checkpoint holds CRIU's images, whatever engine the workload migrates with.
+        let params = MigrationParams { engine: MigrationEngine::Criu, ..params };
         let candidate = preflight(source, id, params, None).await.map_err(failed_while_running)?;
         let had_locks = candidate.files.identity.sensitive_file.is_some();
         let writer = self.open(temp_file, &candidate, params).await.map_err(failed_while_running)?;
@@ -205,7 +208,11 @@ fn write_all(
         match message {
             Some(Message::Round(round)) => {
                 writer.sync()?;
-                let stored = MigrateStored { round: round.number, position: writer.content_bytes() };
+                let stored = MigrateStored {
+                    round: round.number,
+                    position: writer.content_bytes(),
+                    pre_restore_failure: None,
+                };
                 respond(migrate_response::Message::Stored(stored));
             }
             Some(Message::Freezing(_)) => respond(migrate_response::Message::Ready(unix_us())),

@@ -2,12 +2,13 @@
 //! command. Pre-copy continues meanwhile, so the task is neither frozen in vain nor for longer.
 
 use super::execs::ExecEviction;
-use super::task::{DumpCandidate, ensure_no_blockers};
+use super::task::{DumpCandidate, blocks, ensure_no_blockers};
 use crate::handle::NodeHandle;
 use anyhow::{Context as _, Result};
 use container_checkpoint::preflight::deferred::{DEFERRED_HANDSHAKE_TIMEOUT, DeferAcceptPorts};
 use container_checkpoint::preflight::diag::pending_sockets;
 use container_checkpoint::preflight::{Blocker, TRANSIENT_BLOCKER_TIMEOUT, summarize};
+use dray_model::spec::MigrationEngine;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -60,9 +61,9 @@ impl TransientBlockers {
     ///
     /// # Errors
     /// Fails if a blocker won't pass, or hasn't in time.
-    pub(super) fn should_wait(&mut self, is_urgent: bool) -> Result<bool> {
+    pub(super) fn should_wait(&mut self, engine: MigrationEngine, is_urgent: bool) -> Result<bool> {
         let waited = self.ready_at.get_or_insert_with(Instant::now).elapsed();
-        Ok(self.has_blockers(waited, is_urgent)? || (!is_urgent && self.has_busy_sockets(waited)?))
+        Ok(self.has_blockers(engine, waited, is_urgent)? || (!is_urgent && self.has_busy_sockets(waited)?))
     }
 
     /// Returns the time until the next pre-copy round. It grows, so that a long wait sends little.
@@ -71,11 +72,12 @@ impl TransientBlockers {
         (waited / 10).clamp(Duration::from_millis(50), Duration::from_millis(500))
     }
 
-    fn has_blockers(&mut self, waited: Duration, is_urgent: bool) -> Result<bool> {
+    fn has_blockers(&mut self, engine: MigrationEngine, waited: Duration, is_urgent: bool) -> Result<bool> {
         let Some(execs) = &self.execs else { return Ok(false) };
         if self.found.is_empty() || self.checked_at.is_none_or(|at| at.elapsed() >= RECHECK_INTERVAL) {
             let is_thorough = !self.found.iter().all(Blocker::is_passing_fork);
             self.found = self.candidate.current_blockers(is_thorough)?;
+            self.found.retain(|blocker| blocks(blocker, engine));
             self.checked_at = Some(Instant::now());
         }
         let since =

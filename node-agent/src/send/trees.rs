@@ -95,8 +95,12 @@ impl FileSender {
     /// Sends changed files and volume blocks while `should_continue` returns true. Directory trees not
     /// started by then are left for the next pre-copy round.
     pub(super) fn send_while(&mut self, should_continue: &dyn Fn() -> bool) -> Result<()> {
-        self.send_some(&|_| true, should_continue)?;
+        self.send_trees_while(should_continue)?;
         self.volumes.send_while(&self.outbox, should_continue)
+    }
+
+    pub(super) fn send_trees_while(&mut self, should_continue: &dyn Fn() -> bool) -> Result<()> {
+        self.send_some(&|_| true, should_continue)
     }
 
     /// Sends changes to the containers' log files while `should_continue` returns true.

@@ -11,13 +11,14 @@
 //! longer than estimated.
 
 use crate::clock::micros;
-use crate::send::PastCosts;
+use crate::send::{PRE_RESTORE_SPEEDUP, PastCosts};
 use agent_core::converge::ASSUMED_BANDWIDTH;
 use agent_core::rate::time;
 use container_checkpoint::preflight::PreflightReport;
 use dray_model::migration::{DirtyTracking, MigrationParams};
+use dray_model::spec::MigrationEngine;
 use dray_proto::time::from_us;
-use dray_proto::v1::MigrationEstimate;
+use dray_proto::v1::{self, MigrationEstimate};
 
 /// Assumed rate at which a task's shared memory is processed while the task is frozen, in bytes per second.
 /// The migration's source compares it to find changes.
@@ -27,6 +28,7 @@ const SHARED_MEMORY_BYTES_PER_S: u64 = 5_000_000_000;
 /// earlier migrations, and the node's bandwidth limit.
 pub(super) struct EstimateInputs {
     pub(super) params: MigrationParams,
+    pub(super) engine: MigrationEngine,
     pub(super) known: PastCosts,
     /// Combined bandwidth limit of this node's outgoing migrations, in bytes per second.
     pub(super) node_limit: Option<u64>,
@@ -39,7 +41,7 @@ pub(super) fn estimate(
     files_bytes: u64,
     inputs: &EstimateInputs,
 ) -> MigrationEstimate {
-    let EstimateInputs { params, known, node_limit } = inputs;
+    let EstimateInputs { params, engine, known, node_limit } = inputs;
     let free = known.bandwidth.unwrap_or(ASSUMED_BANDWIDTH).max(1);
     let limits = params.bandwidth_bytes_per_s.into_iter().chain(*node_limit);
     let bandwidth = limits.fold(free, u64::min).max(1);
@@ -54,7 +56,8 @@ pub(super) fn estimate(
         (false, _) => (0, memory.saturating_add(files_bytes), 0),
     };
     let time_us = |bytes, rate| micros(time(bytes, rate));
-    let freeze_us = micros(known.fixed)
+    let speedup = if *engine == MigrationEngine::PreRestore { PRE_RESTORE_SPEEDUP } else { 1 };
+    let freeze_us = micros(known.fixed / speedup)
         .saturating_add(time_us(frozen, free))
         .saturating_add(time_us(compared, SHARED_MEMORY_BYTES_PER_S));
     MigrationEstimate {
@@ -65,6 +68,8 @@ pub(super) fn estimate(
         precopy: from_us(time_us(running, bandwidth)),
         freeze: from_us(freeze_us),
         processes: u32::try_from(report.counts.processes).unwrap_or(u32::MAX),
+        engine: v1::MigrationEngine::from(*engine).into(),
+        engine_reason: String::new(),
     }
 }
 
@@ -99,10 +104,11 @@ mod tests {
             timeout_ms: 1000,
             on_timeout: OnTimeout::Cancel,
             bandwidth_bytes_per_s: Some(50 * MB),
+            engine: MigrationEngine::Criu,
             verify: dray_model::spec::Verification::State,
         };
         let known = PastCosts { bandwidth: Some(100 * MB), fixed: Duration::from_millis(40) };
-        let way = EstimateInputs { params, known, node_limit: Some(25 * MB) };
+        let way = EstimateInputs { params, engine: params.engine, known, node_limit: Some(25 * MB) };
         let found = estimate(&report, 20 * MB, &way);
         let found = (found.precopy.ms(), found.freeze.ms(), found.bandwidth_bytes_per_second);
         assert_eq!(found, (precopy_ms, freeze_ms, 25 * MB), "{mode:?} {dirty_tracking:?}");

@@ -6,14 +6,16 @@ use crate::instance::TaskDemand;
 use crate::machine::Machine;
 use crate::probe::ProbeLocks;
 use crate::rpc;
-use crate::send::{DumpCandidate, EXEC_GRACE, MigrationSource};
+use crate::send::{
+    DumpCandidate, EXEC_GRACE, EngineChoice, MigrationSource, USE_AUTO, blocks, is_plain_precopy,
+};
 use anyhow::Result;
 use container_checkpoint::preflight::{Blocker, PreflightReport};
 use dray_model::NodeName;
 use dray_model::assignment::Assignment;
 use dray_model::ids::{Epoch, InstanceId, TaskId};
 use dray_model::migration::MigrationParams;
-use dray_model::spec::MigrationMode;
+use dray_model::spec::{MigrationEngine, MigrationMode};
 use dray_proto::internal::{PreflightRequest, PreflightResponse};
 use dray_proto::v1::PreflightFinding;
 use dray_proto::v1::Severity;
@@ -23,6 +25,9 @@ use tonic::Status;
 pub(super) struct Inspection {
     report: PreflightReport,
     blockers: Vec<Blocker>,
+    /// The engine, and why it isn't pre-restore if that is wanted.
+    engine: MigrationEngine,
+    unsupported: Option<String>,
     pub(super) demand: TaskDemand,
 }
 
@@ -49,8 +54,19 @@ pub(super) async fn preflight(
     let counts = &inspection.report.counts;
     let long_freeze = source.history.check_freeze(&task, counts, params.predicted_freeze_limit_ms());
     let lowered_limit = source.check_lowered_limits(&id).map_err(rpc::internal)?;
-    let mut findings: Vec<PreflightFinding> =
-        inspection.blockers.iter().chain(&long_freeze).chain(&lowered_limit).map(finding).collect();
+    let mut findings: Vec<PreflightFinding> = inspection
+        .blockers
+        .iter()
+        .chain(&long_freeze)
+        .chain(&lowered_limit)
+        .filter(|blocker| blocks(blocker, inspection.engine))
+        .map(finding)
+        .collect();
+    if params.engine == MigrationEngine::PreRestore
+        && let Some(cause) = &inspection.unsupported
+    {
+        findings.push(offer::finding(Severity::Blocker, "Engine", format!("{cause}: {USE_AUTO}")));
+    }
     findings.extend(offer::query_target(machine, &target, &request.target_address, &inspection).await);
     if findings.iter().any(|finding| finding.severity() == Severity::Blocker) {
         source.rechecks.put(&id, ());
@@ -58,8 +74,9 @@ pub(super) async fn preflight(
     findings.extend(params.is_postcopy().then(|| postcopy_warning(params)));
     let known = source.history.costs(&task, counts, &target);
     let node_limit = machine.config.migration.bandwidth.map(|bandwidth| bandwidth.0);
-    let inputs = cost::EstimateInputs { params, known, node_limit };
-    let estimate = cost::estimate(&inspection.report, inspection.demand.needs.disk_bytes, &inputs);
+    let inputs = cost::EstimateInputs { params, engine: inspection.engine, known, node_limit };
+    let mut estimate = cost::estimate(&inspection.report, inspection.demand.needs.disk_bytes, &inputs);
+    estimate.engine_reason = inspection.unsupported.unwrap_or_default();
     Ok(PreflightResponse { findings, estimate: Some(estimate) })
 }
 
@@ -88,7 +105,13 @@ fn inspect(
     let candidate = DumpCandidate::inspect(machine, id)?.for_migration(machine, assignment)?;
     let blockers = candidate.blockers(machine, params)?;
     let demand = candidate.requirements(machine, id, params)?;
-    Ok(Inspection { report: candidate.report, blockers, demand })
+    let (engine, unsupported) =
+        match EngineChoice::new(machine, &candidate, params.engine, is_plain_precopy(params)) {
+            EngineChoice::Criu => (MigrationEngine::Criu, None),
+            EngineChoice::PreRestore(_) => (MigrationEngine::PreRestore, None),
+            EngineChoice::Unsupported(cause) => (MigrationEngine::Criu, Some(format!("{cause:#}"))),
+        };
+    Ok(Inspection { report: candidate.report, blockers, engine, unsupported, demand })
 }
 
 /// Builds the warning that post-copy can lose the task's memory.

@@ -55,6 +55,8 @@ pub(crate) type TreeChecksums = BTreeMap<String, container_checkpoint::Checksums
 /// is frozen.
 pub(crate) const METADATA_ARCHIVE: &str = "note";
 
+/// Name of the archives that each hold one update of a pre-restore.
+pub(crate) const PRE_RESTORE_ARCHIVE: &str = "pre-restore";
 /// Name of the archive that holds the CRIU images.
 pub(super) const CHECKPOINT_ARCHIVE: &str = "checkpoint";
 

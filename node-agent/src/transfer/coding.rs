@@ -99,7 +99,7 @@ pub(crate) fn decode(message: MigratePages) -> Result<Pages, CodingError> {
 }
 
 /// Reverses [`maybe_compress`]. Fails if the decompressed data exceeds `most` bytes.
-pub(super) fn decompress(coding: i32, data: Bytes, most: usize) -> Result<Bytes, CodingError> {
+pub(crate) fn decompress(coding: i32, data: Bytes, most: usize) -> Result<Bytes, CodingError> {
     match Coding::try_from(coding) {
         Ok(Coding::Unspecified) => Ok(data),
         Ok(Coding::Zstd) => Ok(zstd::bulk::decompress(&data, most).map_err(CodingError::Decompress)?.into()),

@@ -2,7 +2,7 @@
 
 use super::archive::Archive;
 use super::coding::{self, Pages};
-use super::{ArchiveWriter, ENCODER_QUEUE_CAPACITY, STREAM_QUEUE_CAPACITY};
+use super::{ArchiveWriter, ENCODER_QUEUE_CAPACITY, PRE_RESTORE_ARCHIVE, STREAM_QUEUE_CAPACITY};
 use crate::clock::micros;
 use agent_core::compression::AdaptiveCompression;
 use agent_core::rate_limit::RateLimiter;
@@ -244,6 +244,7 @@ impl Counters {
         let counter = match &message.message {
             Some(Message::Pages(_)) => &self.memory,
             Some(Message::Chunk(chunk)) if chunk.archive.parse().is_ok_and(is_checkpoint) => &self.checkpoint,
+            Some(Message::Chunk(chunk)) if chunk.archive == PRE_RESTORE_ARCHIVE => &self.checkpoint,
             _ => &self.files,
         };
         counter.fetch_add(payload(message), Ordering::Relaxed);

@@ -57,6 +57,7 @@ pub fn read_overrides(policy: wire::MigrationPolicy) -> Result<MigrationOverride
     Path::run("policy", |at| {
         Some(MigrationOverrides {
             mode: at.read("mode", policy.mode),
+            engine: at.read("engine", policy.engine),
             downtime_budget: at.read("downtime_budget", policy.downtime_budget),
             max_downtime: at.read("max_downtime", policy.max_downtime),
             timeout: at.read("timeout", policy.timeout),
@@ -116,6 +117,7 @@ structs! {
     CheckpointPolicy { interval!, keep = CheckpointPolicy::default_keep(), }
     MigrationPolicy {
         mode,
+        engine,
         downtime_budget = MigrationPolicy::default().downtime_budget,
         max_downtime,
         timeout = MigrationPolicy::default().timeout,

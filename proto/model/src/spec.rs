@@ -634,6 +634,8 @@ pub enum RestartMode {
 #[serde(default, rename_all = "camelCase")]
 pub struct MigrationPolicy {
     pub mode: MigrationMode,
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub engine: MigrationEngine,
     /// Desired maximum freeze time of a migration. Pre-copy ends, and the task is frozen, once the estimated
     /// freeze time is below this budget.
     #[serde(with = "duration")]
@@ -665,6 +667,19 @@ pub struct MigrationPolicy {
     pub allow_file_renumbering: bool,
 }
 
+/// What recreates a task's processes on a migration's target.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MigrationEngine {
+    /// Pre-restore if it supports the task, and otherwise CRIU.
+    Auto,
+    /// CRIU dumps and restores the processes during the freeze.
+    #[default]
+    Criu,
+    /// The processes are built while the task runs, and only completed during the freeze.
+    PreRestore,
+}
+
 /// What a drain does with a task that can't migrate.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -680,6 +695,7 @@ impl Default for MigrationPolicy {
     fn default() -> Self {
         MigrationPolicy {
             mode: MigrationMode::default(),
+            engine: MigrationEngine::default(),
             downtime_budget: Duration::from_millis(100),
             max_downtime: None,
             // The task keeps running during pre-copy, so a long timeout is cheap. One minute would be too
@@ -699,6 +715,8 @@ impl Default for MigrationPolicy {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationOverrides {
     pub mode: Option<MigrationMode>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engine: Option<MigrationEngine>,
     /// Overrides the desired maximum freeze time; see [`MigrationPolicy::downtime_budget`].
     pub downtime_budget: Option<Duration>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -728,6 +746,7 @@ impl MigrationPolicy {
         };
         MigrationPolicy {
             mode,
+            engine: overrides.engine.unwrap_or(self.engine),
             downtime_budget: overrides.downtime_budget.unwrap_or(self.downtime_budget),
             max_downtime: overrides.max_downtime.or(self.max_downtime),
             timeout: overrides.timeout.unwrap_or(self.timeout),

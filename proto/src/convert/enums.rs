@@ -60,6 +60,7 @@ enums! {
     spec::Protocol = v1::Protocol { Tcp, Udp }
     spec::RestartMode = v1::RestartMode { Always, OnFailure, Never }
     spec::SessionAffinity = v1::SessionAffinity { None, ClientIp }
+    spec::MigrationEngine = v1::MigrationEngine { Auto, Criu, PreRestore = Prerestore }
     spec::Verification = v1::Verification { State, Contents }
     spec::WorkloadKind = v1::WorkloadType { Service, Daemon, Job, Cron }
     task::DesiredState = v1::DesiredState { Run, Stop }

@@ -13,6 +13,7 @@ impl From<MigrationParams> for wire::MigrationParams {
     fn from(params: MigrationParams) -> Self {
         wire::MigrationParams {
             mode: wire::MigrationMode::from(params.mode).into(),
+            engine: wire::MigrationEngine::from(params.engine).into(),
             dirty_tracking: wire::DirtyTracking::from(params.dirty_tracking).into(),
             downtime_budget: from_ms(params.downtime_budget_ms),
             max_downtime: params.max_downtime_ms.and_then(from_ms),
@@ -30,6 +31,7 @@ impl TryFrom<wire::MigrationParams> for MigrationParams {
     fn try_from(params: wire::MigrationParams) -> Result<Self, ValidationError> {
         Ok(MigrationParams {
             mode: enumerated::<wire::MigrationMode, _>(params.mode, "params.mode")?,
+            engine: enumerated::<wire::MigrationEngine, _>(params.engine, "params.engine")?,
             dirty_tracking: enumerated::<wire::DirtyTracking, _>(
                 params.dirty_tracking,
                 "params.dirty_tracking",
@@ -206,6 +208,8 @@ impl From<MigrationReport> for internal::MigrationReport {
             sent: Some(r.stats.bytes.into()),
             frozen_bytes: r.stats.frozen_bytes,
             files_renumbered: r.stats.files_renumbered,
+            engine: r.stats.engine.map(wire::MigrationEngine::from).unwrap_or_default().into(),
+            engine_reason: r.stats.engine_reason,
             throttle_percent: r.stats.throttle_percent,
         }
     }
@@ -224,6 +228,8 @@ impl TryFrom<internal::MigrationReport> for MigrationReport {
                 bytes: r.sent.unwrap_or_default().into(),
                 frozen_bytes: r.frozen_bytes,
                 files_renumbered: r.files_renumbered,
+                engine: enumerated::<wire::MigrationEngine, _>(r.engine, "engine").ok(),
+                engine_reason: r.engine_reason,
                 memory_bytes: r.memory_bytes,
                 freeze_us: r.freeze_us,
                 throttle_percent: r.throttle_percent,

@@ -214,6 +214,8 @@ impl Kind for wire::Migration {
             sent: Some(m.stats.bytes.into()),
             frozen_bytes: m.stats.frozen_bytes,
             files_renumbered: m.stats.files_renumbered,
+            engine: m.stats.engine.map(wire::MigrationEngine::from).unwrap_or_default().into(),
+            engine_reason: m.stats.engine_reason.clone(),
             memory_bytes: m.stats.memory_bytes,
             freeze: from_us(m.stats.freeze_us),
             throttle_percent: m.stats.throttle_percent,

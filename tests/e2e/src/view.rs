@@ -94,6 +94,11 @@ pub struct Migration {
     pub failure: String,
     /// The migration parameters.
     pub params: MigrationParams,
+    /// `criu` or `prerestore`.
+    #[serde(default)]
+    pub engine: String,
+    #[serde(default)]
+    pub engine_reason: String,
     /// When the migration entered each phase.
     pub history: Vec<PhaseTime>,
     /// Step durations measured by source and target.

@@ -2,7 +2,7 @@
 
 use super::start::create_group;
 use super::{Args, with_flag_names};
-use crate::output::migration::format_params;
+use crate::output::migration::{format_engine, format_params};
 use crate::output::text::{bytes, count, manifest_duration, micros};
 use crate::output::{Format, Printer, enum_name};
 use dray_api::json::Json;
@@ -93,6 +93,7 @@ fn costs(estimate: &MigrationEstimate, params: &MigrationParams) -> Vec<String> 
         bytes(estimate.memory_bytes),
         bytes(estimate.files_bytes)
     )];
+    lines.extend(format_engine(estimate.engine(), &estimate.engine_reason));
     if estimate.bandwidth_bytes_per_second > 0 {
         let dirty = match estimate.dirty_bytes_per_second {
             0 => String::new(),

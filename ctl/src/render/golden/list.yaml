@@ -42,6 +42,7 @@ items:
       verify: state
       automatic: true
       fallback: none
+      engine: criu
     update:
       order: stopFirst
       parallelism: 1
@@ -219,7 +220,7 @@ items:
     cgroup: hybrid
     agentVersion: "0.1.0"
     cpus: 2
-    engines: []
+    dirtyTracking: []
     cpuFeatures: []
     cpuXsaveBytes: 0
     hostPaths: {}
@@ -246,13 +247,14 @@ items:
   reason: user
   params:
     mode: auto
-    engine: writeProtect
+    dirtyTracking: writeProtect
     downtimeBudget: 100ms
     timeout: 10m
     onTimeout: cancel
     bandwidthBytesPerSecond: 209715200
     verify: state
     allowFileRenumbering: false
+    engine: auto
   forced: false
   history:
   - phase: requested
@@ -324,13 +326,14 @@ items:
   failure: "node-1: CRIU failed\nError (criu/files.c:1): can't dump \e[1m this"
   params:
     mode: auto
-    engine: writeProtect
+    dirtyTracking: writeProtect
     downtimeBudget: 100ms
     timeout: 10m
     onTimeout: cancel
     bandwidthBytesPerSecond: 209715200
     verify: state
     allowFileRenumbering: false
+    engine: auto
   forced: false
   history:
   - phase: requested
@@ -361,13 +364,14 @@ items:
   reason: user
   params:
     mode: auto
-    engine: writeProtect
+    dirtyTracking: writeProtect
     downtimeBudget: 100ms
     timeout: 10m
     onTimeout: cancel
     bandwidthBytesPerSecond: 209715200
     verify: state
     allowFileRenumbering: false
+    engine: auto
   forced: false
   progress:
     round: 2
@@ -399,6 +403,8 @@ items:
   throttlePercent: 0
   deadline: "2023-11-14T22:14:20.000Z"
   filesRenumbered: false
+  engine: criu
+  engineReason: the task has sidecars
 - apiVersion: dray/v1
   kind: Checkpoint
   metadata:
@@ -451,6 +457,7 @@ items:
         verify: state
         automatic: true
         fallback: none
+        engine: criu
       update:
         order: stopFirst
         parallelism: 1
@@ -525,6 +532,7 @@ items:
         verify: state
         automatic: true
         fallback: none
+        engine: criu
       update:
         order: stopFirst
         parallelism: 1
@@ -586,6 +594,7 @@ items:
         verify: state
         automatic: true
         fallback: none
+        engine: criu
       update:
         order: stopFirst
         parallelism: 1

@@ -59,6 +59,7 @@ fn migration(side: Side, phase: MigrationPhase) -> MigrationAssignment {
             timeout_ms: 60_000,
             on_timeout: OnTimeout::Cancel,
             bandwidth_bytes_per_s: None,
+            engine: dray_model::spec::MigrationEngine::Criu,
             verify: dray_model::spec::Verification::State,
         },
         freeze: FreezeTrigger::WhenReady,

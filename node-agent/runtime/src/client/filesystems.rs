@@ -41,7 +41,7 @@ impl Runtime {
     /// [`Runtime::complete_filesystems`].
     pub fn mount_for_restore(&self, bundle: &Bundle, minors: &[u32]) -> Result<(), CreateError> {
         self.create_filesystems(bundle, minors)?;
-        self.stage_filesystems(bundle, None)
+        self.send_filesystems(bundle, &ShimRequest::Stage { permit: None })
     }
 
     /// Gives a container that waits for its restore the very mounts of its original ([`Handover`]). Those
@@ -62,7 +62,7 @@ impl Runtime {
             attach(mount, &dir).path_context("mount", &dir)?;
         }
 
-        self.stage_filesystems(bundle, Some(Handover::permit(writable_dir)))
+        self.send_filesystems(bundle, &ShimRequest::Stage { permit: Some(Handover::permit(writable_dir)) })
     }
 
     /// Shows a waiting container's root what has been written to its upper directory, and enforces
@@ -135,14 +135,14 @@ impl Runtime {
     }
 
     /// Gives a waiting shim, which has its own mount namespace, the container's file systems.
-    fn stage_filesystems(&self, bundle: &Bundle, permit: Option<PathBuf>) -> Result<(), CreateError> {
+    pub(super) fn send_filesystems(&self, bundle: &Bundle, request: &ShimRequest) -> Result<(), CreateError> {
         let mut mounts = Vec::new();
         for filesystem in bundle.filesystems() {
             mounts.push(clone_mount(&filesystem.mount)?);
         }
 
         let fds: Vec<_> = mounts.iter().map(AsFd::as_fd).collect();
-        self.container(&bundle.instance).request_with(&ShimRequest::Stage { permit }, &fds)?;
+        self.container(&bundle.instance).request_with(request, &fds)?;
         Ok(())
     }
 
@@ -194,7 +194,7 @@ fn create_overlay(bundle: &Bundle, userns: Option<&OwnedFd>) -> Result<OwnedFd, 
     on_own_thread(|| rootfs::overlay(bundle, userns.map(AsFd::as_fd)))
 }
 
-fn on_own_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+pub(super) fn on_own_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| scope.spawn(work).join().unwrap_or_else(|panic| resume_unwind(panic)))
 }
 
@@ -214,7 +214,7 @@ fn clone_mounts_of(owner: u32, paths: &[PathBuf]) -> Result<Vec<OwnedFd>, OsErro
 }
 
 /// Makes an unused overlay forget what it knows of its layers, as if it had just been mounted.
-fn refresh_overlay(root: &Path) -> io::Result<()> {
+pub(super) fn refresh_overlay(root: &Path) -> io::Result<()> {
     // A remount drops all cached names, such as those that a `find` on the node has looked up.
     fsconfig_reconfigure(fspick(CWD, root, FsPickFlags::FSPICK_CLOEXEC)?)?;
 

@@ -14,6 +14,7 @@ use rustix::mount::{
     open_tree,
 };
 
+use super::InitProgram;
 use super::paths::{MountPointKind, SymlinkPolicy, open, open_or_create};
 use crate::bundle::{Bundle, SeedContent, SeedFile};
 use crate::mounts::{KernelFs, is_reserved};
@@ -25,7 +26,11 @@ use dray_linux::error::{OsContext, OsError};
 
 /// Assembles the root filesystem and pivots into it, closing all of `rootfs`. Returns the masked paths, which
 /// a checkpoint needs.
-pub(super) fn assemble(bundle: &Bundle, rootfs: Rootfs) -> Result<Vec<ExternalMount>, Refusal> {
+pub(super) fn assemble(
+    bundle: &Bundle,
+    rootfs: Rootfs,
+    program: InitProgram,
+) -> Result<Vec<ExternalMount>, Refusal> {
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
         .context("make mounts private")?;
     let root = rootfs.root.as_fd();
@@ -34,8 +39,10 @@ pub(super) fn assemble(bundle: &Bundle, rootfs: Rootfs) -> Result<Vec<ExternalMo
     attach(root, "/", CWD).context("attach the root filesystem")?;
     let mut mounts = rootfs.submounts.mounts.iter();
     rootfs.submounts.steps.iter().try_for_each(|step| apply_mount_step(root, step, &mut mounts))?;
-    bundle.files.iter().try_for_each(|file| write_seed(root, file))?;
-    ensure_working_directory(root, bundle);
+    if program == InitProgram::Command {
+        bundle.files.iter().try_for_each(|file| write_seed(root, file))?;
+        ensure_working_directory(root, bundle);
+    }
     pivot_into(root).context("pivot into the root filesystem")?;
     let linux = bundle.spec.linux().as_ref();
     for path in linux.and_then(|linux| linux.readonly_paths().as_deref()).unwrap_or_default() {

@@ -67,7 +67,7 @@ const COMMON: &str = "
 const LEGACY: &str = "
     access chmod chown creat lchown link lstat mkdir mknod open readlink rename rmdir stat symlink unlink utime utimes
     futimesat
-    alarm arch_prctl dup2 epoll_create epoll_wait epoll_ctl_old epoll_wait_old eventfd fork getdents getpgrp
+    alarm dup2 epoll_create epoll_wait epoll_ctl_old epoll_wait_old eventfd fork getdents getpgrp
     get_thread_area inotify_init pause pipe poll select set_thread_area signalfd time uretprobe vfork
 ";
 
@@ -101,6 +101,10 @@ const ALLOWED_SOCKET_FAMILIES: [u32; 5] = [1, 2, 10, 16, 17];
 /// and `PR_SET_MDWE`.
 const BLOCKED_PRCTL_OPTIONS: [u32; 3] = [26, 59, 65];
 
+/// Blocked `arch_prctl` options, whose state a migration would lose: `ARCH_SET_CPUID`,
+/// `ARCH_REQ_XCOMP_PERM` (AMX) and `ARCH_ENABLE_TAGGED_ADDR`.
+const BLOCKED_ARCH_OPTIONS: [u32; 3] = [0x1012, 0x1023, 0x4002];
+
 /// Builds the default seccomp profile.
 #[must_use]
 pub fn default_seccomp() -> LinuxSeccomp {
@@ -110,13 +114,10 @@ pub fn default_seccomp() -> LinuxSeccomp {
     let mut syscalls = vec![
         allow(names([COMMON, LEGACY]), Vec::new()),
         forbid(names([FORBIDDEN, FORBIDDEN_LEGACY]), Vec::new()),
-        allow(vec!["prctl".into()], none_of(&BLOCKED_PRCTL_OPTIONS)),
         allow(vec!["fcntl".into()], vec![no_dnotify]),
     ];
-    // systemd takes only `EINVAL` to mean that the kernel lacks an option, and otherwise refuses to start a service.
-    syscalls.extend(BLOCKED_PRCTL_OPTIONS.map(|option| {
-        fail(libc::EINVAL, vec!["prctl".into()], vec![arg(0, LinuxSeccompOperator::ScmpCmpEq, option, None)])
-    }));
+    syscalls.extend(without_options("prctl", &BLOCKED_PRCTL_OPTIONS));
+    syscalls.extend(without_options("arch_prctl", &BLOCKED_ARCH_OPTIONS));
     syscalls.extend(only_values("socket", &ALLOWED_SOCKET_FAMILIES));
     syscalls.extend(only_values("socketpair", &ALLOWED_SOCKET_FAMILIES));
     syscalls.extend(only_values("personality", &PERSONALITIES));
@@ -159,6 +160,17 @@ fn only_values(call: &str, values: &[u32]) -> Vec<LinuxSyscall> {
     values.iter().map(equals).chain([other]).collect()
 }
 
+/// Builds rules that allow `call` unless its first argument is one of `options`. systemd takes only `EINVAL`
+/// to mean that the kernel lacks an option, and otherwise refuses to start a service.
+fn without_options(call: &str, options: &[u32]) -> Vec<LinuxSyscall> {
+    let mut rules = vec![allow(vec![call.into()], none_of(options))];
+    for &option in options {
+        let is_option = arg(0, LinuxSeccompOperator::ScmpCmpEq, option, None);
+        rules.push(fail(libc::EINVAL, vec![call.into()], vec![is_option]));
+    }
+    rules
+}
+
 /// Builds the seccomp condition that a syscall's first argument is none of `values`.
 fn none_of(values: &[u32]) -> Vec<LinuxSeccompArg> {
     values.iter().map(|value| arg(0, LinuxSeccompOperator::ScmpCmpNe, *value, None)).collect()
@@ -198,4 +210,28 @@ fn arg(index: usize, op: LinuxSeccompOperator, value: u32, value_two: Option<u32
     let arg = LinuxSeccompArgBuilder::default().index(index).op(op).value(value);
     let arg = if let Some(second) = value_two { arg.value_two(second) } else { arg };
     arg.build().unwrap_or_else(|error| unreachable!("every field is set: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn pre_restore_accounts_for_every_allowed_call() {
+        let table = include_str!("../../../checkpoint/prerestore/syscalls.txt");
+        let listed: BTreeSet<_> =
+            table.lines().filter(|line| !line.starts_with('#')).flat_map(str::split_whitespace).collect();
+
+        let profile = default_seccomp();
+        let allowing = profile
+            .syscalls()
+            .iter()
+            .flatten()
+            .filter(|rule| rule.action() == LinuxSeccompAction::ScmpActAllow);
+        let allowed: BTreeSet<_> = allowing.flat_map(LinuxSyscall::names).map(String::as_str).collect();
+
+        assert_eq!(&allowed ^ &listed, BTreeSet::new());
+    }
 }

@@ -13,7 +13,8 @@ use super::secondary::MainContainer;
 use crate::bundle::Bundle;
 use crate::cgroup::{CgroupError, CgroupLimits};
 use crate::channel::Channel;
-use crate::init::{Init, InitCommand, InitReport};
+use crate::init::{Init, InitCommand, InitProgram, InitReport};
+use crate::mounts::MountPlan;
 use crate::namespaces::{container_flags, map_ids, open_user_namespace};
 use crate::protocol::{Refusal, refused};
 use crate::rootfs::{self, MountAction, MountStep};
@@ -55,10 +56,11 @@ pub(super) fn prepare_cgroup(bundle: &Bundle) -> Result<(), CgroupError> {
 pub(super) fn create(
     bundle: &Bundle,
     main: Option<&MainContainer>,
-    ends: ContainerEnds,
+    ends: &ContainerEnds,
+    program: InitProgram,
 ) -> Result<CreatedInit, Refusal> {
-    let (pid, pidfd, channel) = fork_init(bundle, main, ends)?;
-    match set_up_init(bundle, pid, &channel) {
+    let (pid, pidfd, channel) = fork_init(bundle, main, ends, program)?;
+    match set_up_init(bundle, pid, &channel, program) {
         Ok((externals, terminal)) => {
             Ok(CreatedInit { pid, pidfd, gate: StartGate(channel), externals, terminal })
         }
@@ -78,7 +80,8 @@ fn init_gone() -> Refusal {
 fn fork_init(
     bundle: &Bundle,
     main: Option<&MainContainer>,
-    ends: ContainerEnds,
+    ends: &ContainerEnds,
+    program: InitProgram,
 ) -> Result<(i32, OwnedFd, Channel), Refusal> {
     let (ours, channel) = Channel::pair()?;
     let joiner = bundle.cgroup.open_joiner().map_err(refused)?;
@@ -89,7 +92,8 @@ fn fork_init(
         Forked::Child => {
             // Close the shim's end, so that init sees EOF if the shim dies.
             drop(ours);
-            Init { bundle, channel, stdin: ends.stdin, stdout: ends.stdout, stderr: ends.stderr }.run(joiner)
+            let ContainerEnds { stdin, stdout, stderr } = ends;
+            Init { bundle, program, channel, stdin: stdin.as_ref(), stdout, stderr }.run(joiner)
         }
     }
 }
@@ -100,6 +104,7 @@ fn set_up_init(
     bundle: &Bundle,
     pid: i32,
     channel: &Channel,
+    program: InitProgram,
 ) -> Result<(Vec<ExternalMount>, Option<OwnedFd>), Refusal> {
     channel.set_timeout(INIT_STEP_TIMEOUT).context("set a timeout")?;
     set_oom_score(bundle, pid)?;
@@ -107,7 +112,8 @@ fn set_up_init(
         Some(_) => Some(open_user_namespace(pid)?),
         None => bundle.idmap.map(|idmap| map_ids(pid, idmap)).transpose()?,
     };
-    let rootfs = rootfs::prepare(bundle, userns.as_ref().map(AsFd::as_fd)).map_err(refused)?;
+    let is_wanted = |plan: &MountPlan| program == InitProgram::Command || !plan.is_volume();
+    let rootfs = rootfs::prepare(bundle, userns.as_ref().map(AsFd::as_fd), is_wanted).map_err(refused)?;
     let mut externals = externals(&rootfs.submounts.steps);
     let mut fds = vec![rootfs.root.as_fd(), rootfs.empty.as_fd()];
     fds.extend(rootfs.submounts.mounts.iter().map(AsFd::as_fd));

@@ -27,6 +27,11 @@ impl Shim {
         let Some(init) = self.init.take() else { return };
         self.gate = None;
         let status = waitid(WaitId::PidFd(init.as_fd()), WaitIdOptions::EXITED).ok().flatten();
+        if self.state.phase == ContainerPhase::Prepared {
+            // A pre-restore has failed, and CRIU may still succeed.
+            self.state.init = None;
+            return;
+        }
         // In a shared PID namespace, init's exit does not kill the container's other processes.
         if self.bundle.role.shares() == Some(SharedNamespaces::Processes) {
             log_failure("failed to kill the container's remaining processes", self.bundle.cgroup.kill_all());

@@ -8,6 +8,7 @@ use super::log::LogWriter;
 use super::output::{ContainerEnds, ContainerIo, pipe_inode};
 use super::{Shim, log_error, log_failure};
 use crate::channel::Channel;
+use crate::init::InitProgram;
 use crate::protocol::{Refusal, ShimEvent, ShimReply, ShimRequest, refused};
 use crate::state::{ContainerPhase, ProcessId};
 use crate::sys::{send_signal, trim_heap};
@@ -62,6 +63,9 @@ impl Shim {
             ShimRequest::Prepare(params) => self.prepare(&params),
             ShimRequest::Stage { permit } => self.stage_filesystems(&fds, permit),
             ShimRequest::TakeLocks => self.take_locks(),
+            ShimRequest::CreateBlank => self.create_blank(&fds),
+            ShimRequest::DiscardBlank => self.discard_blank(),
+            ShimRequest::AdoptBlank => self.adopt_blank(),
             ShimRequest::Start => self.start(),
             ShimRequest::Signal { signal } => self.signal(signal),
             ShimRequest::KillAll => self.kill_all(),
@@ -106,7 +110,7 @@ impl Shim {
 
         let ends = self.open_output().map_err(refused)?;
         let main = self.find_main().map_err(refused)?;
-        let waiting = create(&self.bundle, main.as_ref(), ends)?;
+        let waiting = create(&self.bundle, main.as_ref(), &ends, InitProgram::Command)?;
         if let Some(output) = &mut self.output {
             output.terminal = waiting.terminal;
             output.read_terminal().map_err(refused)?;

@@ -6,6 +6,8 @@
 //!
 //! No container code runs until the agent has approved the [`RestoreHook::PostRestore`] hook.
 
+mod blank;
+
 use container_checkpoint::{Criu, Freezer, MountSource, RestoreSpec, chain};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
@@ -47,6 +49,7 @@ pub(super) struct PendingRestore {
     /// The user namespace that the remaining mounts are idmapped to.
     userns: Option<OwnedFd>,
     images: PathBuf,
+    ends: ContainerEnds,
 }
 
 /// The target's side of a [`Handover`].
@@ -81,7 +84,7 @@ impl Shim {
         let tmpfs = self.bundle.filesystems().into_iter().skip(1).map(|own| own.destination).collect();
         externals.extend(stage_later(&root, MountBacking::Tmpfs, tmpfs)?);
         let criu = start_criu(params, &root, &externals, &self.bundle, &ends)?;
-        self.prepared = Some(PendingRestore { criu, root, userns, images: params.images_dir.clone() });
+        self.prepared = Some(PendingRestore { criu, root, userns, images: params.images_dir.clone(), ends });
         self.state.externals = externals;
         self.state.phase = ContainerPhase::Prepared;
         self.persist_state();
@@ -147,6 +150,9 @@ impl Shim {
         memfds: Vec<MemfdOrigin>,
     ) -> Result<(), Refusal> {
         self.require_phase("restore", ContainerPhase::Prepared)?;
+        if self.init.is_some() {
+            return Err(Refusal::phase("restore", "a pre-restore is in progress"));
+        }
         self.resume_output().map_err(refused)?;
         if let Some((main, restore)) = self.find_main().map_err(refused)?.zip(self.prepared.as_mut()) {
             restore.criu.set_main_init(main.init.pid());
@@ -183,7 +189,12 @@ impl Shim {
 
     /// Runs the restore to completion. Afterwards the container is either running or has no processes.
     pub(super) fn run_restore(&mut self, restore: PendingRestore) {
-        let PendingRestore { criu, root, userns, images } = restore;
+        if self.init.is_some() {
+            return self.hold_pre_restored(restore);
+        }
+
+        let PendingRestore { criu, root, userns, images, ends } = restore;
+        drop(ends);
         self.restoring = pidfd(criu.pid().cast_signed()).ok();
         let mounted = rootfs::prepare_volumes(&self.bundle, userns.as_ref().map(AsFd::as_fd))
             .map_err(|error| chain(&error))
@@ -263,7 +274,7 @@ impl Shim {
         self.broadcast(&ShimEvent::Held { hook, pid });
         while self.restore_verdict.is_none() {
             if self.restoring.as_ref().is_some_and(has_exited) {
-                return Err(HookRefusal::because("CRIU exited while waiting for the agent's reply"));
+                return Err(HookRefusal::because("the restore ended while waiting for the agent's reply"));
             }
             self.poll_once().map_err(|error| HookRefusal::because(chain(&error)))?;
         }
@@ -292,6 +303,10 @@ impl Shim {
         }
         self.state.init = ProcessId::of(pid).or(self.state.init);
         self.init = Some(pidfd);
+        self.on_resumed(pid);
+    }
+
+    fn on_resumed(&mut self, pid: i32) {
         self.state.phase = ContainerPhase::Running;
         self.state.started_at_ms = Some(unix_ms());
         self.persist_state();

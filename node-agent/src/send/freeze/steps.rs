@@ -9,19 +9,16 @@
 //! ```
 
 use std::net::Ipv4Addr;
-use std::path::Path;
-use std::sync::{Arc, mpsc};
+use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use container_checkpoint::dump::DumpPhases;
 use container_checkpoint::preflight::diag::{PendingSockets, pending_sockets};
-use container_checkpoint::{FrozenDump, PreparedDump};
 use container_network::{Flow, IncomingBuffer};
 use dray_linux::clock::unix_us;
 use dray_model::ids::InstanceId;
-use parking_lot::Mutex;
+use dray_model::spec::MigrationEngine;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -30,17 +27,13 @@ use tracing::instrument;
 
 use crate::instance::{FreezePriority, lift_io_limits};
 use crate::send::MigrationSource;
-use crate::send::frozen::{FreezeCost, FrozenContainer, HeldTask};
-use crate::send::memory::{MemorySender, Scans};
+use crate::send::engine::Engine;
+use crate::send::frozen::{FreezeCost, FrozenContainer, HeldProcesses, HeldTask};
 use crate::send::stop_and_copy::external_flows;
 use crate::send::stream::MigrationStream;
 use crate::send::task::DumpCandidate;
 use crate::send::throttle::Throttle;
 use crate::send::trees::{FileSender, SentFiles};
-
-/// At the start of a dump, the last pages, the files and the snapshot keep two CPUs busy. Listing the
-/// connections after that still ends before the shortest dump does.
-const FLOWS_DELAY: Duration = Duration::from_millis(7);
 
 /// What all steps of one attempt need.
 pub(in crate::send) struct Freeze {
@@ -65,33 +58,38 @@ pub(in crate::send) struct FreezeAttempt {
     pub(in crate::send) wait_for_closed_sockets: bool,
     /// Whether the user has limited the freeze time, so that the leader must learn of the freeze at once.
     pub(in crate::send) is_limited: bool,
+    /// Whether to look for blockers once more. A pre-restore relies on pre-copy's last search, if there was one.
+    pub(in crate::send) needs_inspection: bool,
     /// Cancels the dump.
     pub(in crate::send) cancel: CancellationToken,
 }
 
 /// The state that remains to be sent when a container is frozen.
-#[derive(Debug)]
 pub(in crate::send) struct RemainingState {
-    /// Sends the container's remaining memory. `None` if the CRIU images contain all of its memory.
-    pub(in crate::send) memory: Option<MemorySender>,
-    /// Set if post-copy is allowed. If more than this many bytes of memory remain, the target fetches them
-    /// after the task resumes.
-    pub(in crate::send) postcopy_threshold_bytes: Option<u64>,
+    pub(in crate::send) engine: Engine,
     pub(in crate::send) trees: FileSender,
 }
 
 /// A dump whose images are complete, and the transfers that began with it.
 pub(in crate::send) struct CompletedDump {
-    pub(in crate::send) phases: DumpPhases,
+    pub(in crate::send) processes: DumpedProcesses,
     /// When the task was frozen, in Unix µs.
     pub(in crate::send) frozen_us: u64,
-    pub(in crate::send) image_bytes: u64,
     /// Bytes sent to the target before the freeze.
     pub(in crate::send) sent_before: u64,
-    /// Sends the remaining memory, and returns the size of all that isn't in the images.
-    pub(in crate::send) memory: JoinHandle<Result<u64>>,
     pub(in crate::send) trees: JoinHandle<Result<SentFiles>>,
     pub(in crate::send) flows: JoinHandle<Result<Vec<Flow>>>,
+}
+
+/// An engine's part of a [`CompletedDump`].
+pub(in crate::send) struct DumpedProcesses {
+    pub(in crate::send) engine: MigrationEngine,
+    pub(in crate::send) engine_reason: String,
+    /// The steps since the task was frozen, for the migration's record.
+    pub(in crate::send) steps: Vec<(&'static str, Duration)>,
+    pub(in crate::send) image_bytes: u64,
+    /// Sends the remaining memory, and returns the size of all that isn't in the images.
+    pub(in crate::send) memory: JoinHandle<Result<u64>>,
 }
 
 pub(in crate::send) struct FreezeFailure {
@@ -108,13 +106,42 @@ pub(in crate::send) enum TaskState {
     Retryable(IncomingBuffer, Box<RemainingState>),
 }
 
-struct Prepared {
-    dump: PreparedDump,
+/// An engine's part in each step. Nothing before `dump` may keep the task from running on.
+pub(super) trait FreezeEngine: Into<Engine> + Send {
+    type Prepared;
+    type Stopped;
+    type Scanned: Send;
+    type Checked;
+
+    /// How long into the dump the external connections are listed.
+    const FLOWS_DELAY: Duration;
+
+    fn prepare(freeze: &Freeze) -> Result<Self::Prepared>;
+    fn stop(prepared: Self::Prepared) -> Result<Self::Stopped>;
+    /// Runs while the network is being cut off.
+    fn scan(&mut self, freeze: &Freeze) -> Result<Self::Scanned>;
+    fn check(
+        &self,
+        freeze: &Freeze,
+        stopped: &Self::Stopped,
+        scanned: Self::Scanned,
+    ) -> Result<Self::Checked>;
+    /// Runs while the last files are being sent.
+    fn dump(
+        self,
+        freeze: &Freeze,
+        stopped: Self::Stopped,
+        checked: Self::Checked,
+    ) -> Result<(DumpedProcesses, HeldProcesses)>;
+}
+
+struct Prepared<E: FreezeEngine> {
+    engine: E::Prepared,
     priority: FreezePriority,
 }
 
-struct Stopped {
-    dump: FrozenDump,
+struct Stopped<E: FreezeEngine> {
+    engine: E::Stopped,
     priority: FreezePriority,
     frozen_us: u64,
     frozen_at: Instant,
@@ -122,13 +149,14 @@ struct Stopped {
 
 impl Freeze {
     #[instrument(name = "freeze", level = "debug", skip_all, fields(instance = %self.id()))]
-    pub(super) fn run(
+    pub(super) fn run<E: FreezeEngine>(
         &self,
-        mut remaining: RemainingState,
+        mut engine: E,
+        trees: FileSender,
         on_frozen: oneshot::Sender<()>,
     ) -> Result<(CompletedDump, FrozenContainer), FreezeFailure> {
         let packets = self.packet_buffer().map_err(|cause| TaskState::Running.because(cause))?;
-        let stopped = match self.prepare(&packets).and_then(Self::stop) {
+        let stopped = match self.prepare::<E>(&packets).and_then(Self::stop) {
             Ok(stopped) => stopped,
             Err(cause) => {
                 if let Err(error) = self.undo(packets) {
@@ -139,30 +167,39 @@ impl Freeze {
         };
         let _unwatched = on_frozen.send(());
 
-        let (sockets, scans) = match self.isolate(&packets, remaining.memory.as_mut()) {
+        let (sockets, scanned) = match self.isolate(&packets, &mut engine) {
             Ok(isolated) => isolated,
             Err(cause) => return Err(TaskState::Frozen(Some(packets)).because(cause)),
         };
 
-        if let Err(cause) = self.check(&sockets) {
-            return Err(TaskState::Retryable(packets, Box::new(remaining)).because(cause));
-        }
+        let checked = match self.check(&sockets).and_then(|()| engine.check(self, &stopped.engine, scanned)) {
+            Ok(checked) => checked,
+            Err(cause) => {
+                let remaining = RemainingState { engine: engine.into(), trees };
+                return Err(TaskState::Retryable(packets, Box::new(remaining)).because(cause));
+            }
+        };
 
-        match self.dump(stopped, remaining, scans) {
+        match self.dump(engine, trees, stopped, checked) {
             Ok((dumped, frozen)) => Ok((dumped, FrozenContainer { packets: Some(packets), ..frozen })),
             Err(cause) => Err(TaskState::Frozen(Some(packets)).because(cause)),
         }
     }
 
     #[instrument(level = "debug", skip_all)]
-    fn prepare(&self, packets: &IncomingBuffer) -> Result<Prepared> {
+    fn prepare<E: FreezeEngine>(&self, packets: &IncomingBuffer) -> Result<Prepared<E>> {
         let MigrationSource { machine, node, .. } = &self.source;
         let target_ready = tokio::spawn(self.stream.clone().announce_freeze());
         let priority = FreezePriority::new(machine, node, self.id());
+        let needs_inspection = self.attempt.needs_inspection;
         let candidate = self.candidate.clone();
-        let seems_migratable = spawn_blocking(move || candidate.seems_migratable());
+        let seems_migratable = spawn_blocking(move || !needs_inspection || candidate.seems_migratable());
 
-        let dump = self.start_criu()?;
+        for one in self.candidate.all() {
+            // From here on, a lease renewal doesn't thaw the container.
+            one.container.hold()?;
+        }
+        let engine = E::prepare(self)?;
         block_on(target_ready)?.context("the target failed to prepare for the freeze")?;
         let seems_migratable = block_on(seems_migratable)?;
         self.ensure_not_canceled()?;
@@ -182,31 +219,30 @@ impl Freeze {
             block_on(machine.network()?.start_buffering_incoming(packets))?;
             thread::sleep(self.attempt.settle);
         }
-        Ok(Prepared { dump, priority })
+        Ok(Prepared { engine, priority })
     }
 
     #[instrument(level = "debug", skip_all)]
-    fn stop(prepared: Prepared) -> Result<Stopped> {
-        let dump = prepared.dump.freeze()?;
-        Ok(Stopped { dump, priority: prepared.priority, frozen_us: unix_us(), frozen_at: Instant::now() })
+    fn stop<E: FreezeEngine>(prepared: Prepared<E>) -> Result<Stopped<E>> {
+        let frozen_us = unix_us();
+        let frozen_at = Instant::now();
+        let engine = E::stop(prepared.engine)?;
+        Ok(Stopped { engine, priority: prepared.priority, frozen_us, frozen_at })
     }
 
     #[instrument(level = "debug", skip_all)]
-    fn isolate(
+    fn isolate<E: FreezeEngine>(
         &self,
         packets: &IncomingBuffer,
-        memory: Option<&mut MemorySender>,
-    ) -> Result<(PendingSockets, Scans)> {
+        engine: &mut E,
+    ) -> Result<(PendingSockets, E::Scanned)> {
         thread::scope(|scope| {
             // The scan is CPU-bound, while this thread mostly waits for the kernel.
-            let scanning = scope.spawn(|| {
-                self.candidate.wait_for_aio()?;
-                memory.map(MemorySender::final_scan).transpose()
-            });
+            let scanning = scope.spawn(|| engine.scan(self));
             let sockets = self.isolate_network(packets);
 
             let scans = scanning.join().map_err(|_| anyhow!("worker thread panicked"))?;
-            Ok((sockets?, scans?.unwrap_or_default()))
+            Ok((sockets?, scans?))
         })
     }
 
@@ -221,72 +257,44 @@ impl Freeze {
             "a Unix socket connects two containers of the task: use TCP on localhost"
         );
 
-        self.candidate.check_frozen()
+        self.candidate.check_shared_locks()
     }
 
     #[instrument(level = "debug", skip_all)]
-    fn dump(
+    fn dump<E: FreezeEngine>(
         &self,
-        stopped: Stopped,
-        mut remaining: RemainingState,
-        scans: Scans,
+        engine: E,
+        mut trees: FileSender,
+        stopped: Stopped<E>,
+        checked: E::Checked,
     ) -> Result<(CompletedDump, FrozenContainer)> {
         if let Some(blocker) = self.candidate.shared_file_blocker()? {
             bail!("{blocker}");
         }
-        for container in self.candidate.all() {
-            container.member.raise_limits(&self.source.machine)?;
-        }
-        self.inject_faults(&mut remaining)?;
+        self.inject_faults(&mut trees)?;
         self.ensure_not_canceled()?;
 
-        let RemainingState { trees, memory, postcopy_threshold_bytes } = remaining;
         let sent_before = trees.sent_bytes();
-        let excluded = memory.as_ref().map(|memory| memory.excluded(&scans)).unwrap_or_default();
-        let trackers = Arc::new(Mutex::new(memory));
-        let memory = send_memory(trackers.clone(), scans, postcopy_threshold_bytes);
         let (on_dumped, dumped) = mpsc::channel();
         let trees = spawn_blocking(move || trees.finish(&dumped));
-        let flows = external_flows(&self.source, self.id(), FLOWS_DELAY);
+        let flows = external_flows(&self.source, self.id(), E::FLOWS_DELAY);
 
-        let held = stopped.dump.dump(&excluded);
+        let result = engine.dump(self, stopped.engine, checked);
         let _has_stopped_waiting = on_dumped.send(());
-        let held = match held {
-            Ok(held) => held,
-            Err(error) => {
-                // The task is waiting to be thawed, and this is slow.
-                spawn_blocking(move || drop(trackers));
-                return Err(error.into());
-            }
+        let (processes, held) = result?;
+
+        let cost = FreezeCost {
+            since: stopped.frozen_at,
+            waited: Duration::ZERO,
+            counts: self.candidate.report.counts,
         };
-
-        let phases = held.phases();
-        if !excluded.is_empty() && !phases.memory_excluded {
-            tracing::warn!(instance = %self.id(), "CRIU dumped all memory again, which lengthens the freeze; check that the kernel has CONFIG_FANOTIFY_ACCESS_PERMISSIONS");
-        }
-
-        let image_bytes = self.candidate.all().map(|one| size(&one.spec.images)).sum();
         let frozen = FrozenContainer {
-            dump: Some(HeldTask { dump: held, trackers, _priority: stopped.priority }),
-            cost: Some(FreezeCost {
-                since: stopped.frozen_at,
-                waited: Duration::ZERO,
-                counts: self.candidate.report.counts,
-            }),
+            dump: Some(HeldTask { processes: held, _priority: stopped.priority }),
+            // Predictions are for CRIU.
+            cost: (processes.engine == MigrationEngine::Criu).then_some(cost),
             ..FrozenContainer::default()
         };
-        Ok((
-            CompletedDump {
-                phases,
-                frozen_us: stopped.frozen_us,
-                image_bytes,
-                sent_before,
-                memory,
-                trees,
-                flows,
-            },
-            frozen,
-        ))
+        Ok((CompletedDump { processes, frozen_us: stopped.frozen_us, sent_before, trees, flows }, frozen))
     }
 
     /// Undoes `prepare`, and as much of `stop` as has happened.
@@ -309,18 +317,6 @@ impl Freeze {
         Ok(self.source.machine.network()?.prepare_incoming(self.attempt.ip)?)
     }
 
-    fn start_criu(&self) -> Result<PreparedDump> {
-        let machine = &self.source.machine;
-        let criu = machine.criu.as_ref().context("no working CRIU on this node; run deploy/setup-host.sh")?;
-        for one in self.candidate.all() {
-            // From here on, a lease renewal doesn't thaw the container.
-            one.container.hold()?;
-        }
-
-        let sidecars: Vec<_> = self.candidate.sidecars.iter().map(|one| &one.spec).collect();
-        Ok(PreparedDump::start(criu, &self.candidate.spec, &sidecars)?)
-    }
-
     /// Returns the handshakes that were in progress when the task was cut off.
     fn isolate_network(&self, packets: &IncomingBuffer) -> Result<PendingSockets> {
         let network = self.source.machine.network()?;
@@ -330,16 +326,17 @@ impl Freeze {
         pending_sockets(self.candidate.spec.init).context("failed to check for pending handshakes")
     }
 
-    /// Lets tests fail the dump, or omit a page or volume writes, which `verify: contents` must detect.
-    fn inject_faults(&self, remaining: &mut RemainingState) -> Result<()> {
+    /// Lets tests omit a page, which `verify: contents` must detect.
+    pub(super) fn should_lose_page(&self) -> bool {
+        self.source.machine.failpoint_blocking("source-tracking-pages").is_err()
+    }
+
+    /// Lets tests fail the dump, or omit volume writes.
+    fn inject_faults(&self, trees: &mut FileSender) -> Result<()> {
         let machine = &self.source.machine;
         machine.failpoint_blocking("source-dumping")?;
-
-        if let Some(memory) = &mut remaining.memory {
-            memory.loses_page = machine.failpoint_blocking("source-tracking-pages").is_err();
-        }
         if machine.failpoint_blocking("source-tracking-volumes").is_err() {
-            remaining.trees.lose_volume_writes()?;
+            trees.lose_volume_writes()?;
         }
         Ok(())
     }
@@ -349,7 +346,7 @@ impl Freeze {
         Ok(())
     }
 
-    fn id(&self) -> &InstanceId {
+    pub(super) fn id(&self) -> &InstanceId {
         &self.candidate.member.instance
     }
 }
@@ -360,24 +357,6 @@ impl TaskState {
     }
 }
 
-fn send_memory(
-    memory: Arc<Mutex<Option<MemorySender>>>,
-    scans: Scans,
-    postcopy_threshold_bytes: Option<u64>,
-) -> JoinHandle<Result<u64>> {
-    spawn_blocking(move || {
-        let Some(memory) = &mut *memory.lock() else { return Ok(0) };
-        memory.finish(scans, postcopy_threshold_bytes)?;
-        Ok(memory.bytes())
-    })
-}
-
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     Handle::current().block_on(future)
-}
-
-/// Returns the total size of the files in a directory.
-fn size(dir: &Path) -> u64 {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.metadata().ok()).map(|meta| meta.len()).sum()
 }

@@ -300,6 +300,7 @@ enums!(
     job::ConcurrencyPolicy = ConcurrencyPolicy,
     secret::OnChange = OnChange,
     spec::Egress = Egress,
+    spec::MigrationEngine = MigrationEngine,
     spec::MigrationFallback = MigrationFallback,
     spec::MigrationMode = MigrationMode,
     spec::NodeLossPolicy = NodeLossPolicy,

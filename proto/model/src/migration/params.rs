@@ -1,7 +1,7 @@
 //! Migration parameters, derived from the workload's policy, the request's overrides, and the capabilities of
 //! both nodes.
 
-use crate::spec::{MigrationMode, OnTimeout, Verification};
+use crate::spec::{MigrationEngine, MigrationMode, OnTimeout, Verification};
 use serde::{Deserialize, Serialize};
 
 /// The parameters of a migration, fixed when it is requested.
@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 pub struct MigrationParams {
     /// The requested migration mode.
     pub mode: MigrationMode,
+    /// The requested engine.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub engine: MigrationEngine,
     /// How the source tracks dirty pages while the task runs.
     pub dirty_tracking: DirtyTracking,
     /// The source freezes the task once the estimated freeze time is below this budget.
@@ -128,6 +131,7 @@ mod tests {
             timeout_ms: 600_000,
             on_timeout: OnTimeout::Cancel,
             bandwidth_bytes_per_s: None,
+            engine: MigrationEngine::Criu,
             verify: Verification::State,
         };
         assert_eq!(params.freeze_timeout_ms(false), 30_000);

@@ -1,6 +1,7 @@
 //! Live progress and final statistics of a migration.
 
 use super::Side;
+use crate::spec::MigrationEngine;
 use serde::{Deserialize, Serialize};
 
 /// Statistics of a migration. The source's and the target's agent each report a part.
@@ -15,6 +16,12 @@ pub struct MigrationStats {
     pub frozen_bytes: u64,
     /// Whether the task's files got other device or inode numbers on the target.
     pub files_renumbered: bool,
+    /// The engine that the source has used, once it has sent everything.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engine: Option<MigrationEngine>,
+    /// Why the engine `auto` has chosen CRIU.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub engine_reason: String,
     /// The task's memory when it was frozen, in bytes.
     pub memory_bytes: u64,
     /// Freeze time: from the freeze on the source to the resume on the target, in µs.
@@ -106,9 +113,11 @@ impl MigrationStats {
         const STEPS_MAX: usize = 256;
         const STEP_NAME_BYTES_MAX: usize = 128;
         const ROUNDS_MAX: usize = 2048;
+        const REASON_BYTES_MAX: usize = 512;
         self.steps.truncate(STEPS_MAX);
         self.steps.iter_mut().for_each(|step| crate::event::shorten(&mut step.name, STEP_NAME_BYTES_MAX));
         self.rounds.truncate(ROUNDS_MAX);
+        crate::event::shorten(&mut self.engine_reason, REASON_BYTES_MAX);
     }
 
     /// Merges the statistics that a migration's source or target reported into these, ignoring duplicates.
@@ -127,6 +136,10 @@ impl MigrationStats {
         self.freeze_us = self.freeze_us.max(other.freeze_us);
         self.throttle_percent = self.throttle_percent.max(other.throttle_percent);
         self.files_renumbered |= other.files_renumbered;
+        if other.engine.is_some() {
+            self.engine = other.engine;
+            self.engine_reason.clone_from(&other.engine_reason);
+        }
         *self != old
     }
 }

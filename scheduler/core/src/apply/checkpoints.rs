@@ -368,6 +368,7 @@ fn placeholder_params() -> MigrationParams {
         timeout_ms: 0,
         on_timeout: OnTimeout::Cancel,
         bandwidth_bytes_per_s: None,
+        engine: dray_model::spec::MigrationEngine::Criu,
         verify: dray_model::spec::Verification::State,
     }
 }

@@ -28,6 +28,7 @@ pub(super) fn migration_params(
         timeout_ms: millis(policy.timeout),
         on_timeout: policy.on_timeout,
         bandwidth_bytes_per_s: policy.bandwidth.map(|bytes| bytes.0),
+        engine: policy.engine,
         verify: policy.verify,
     }
 }

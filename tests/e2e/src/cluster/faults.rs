@@ -52,6 +52,8 @@ pub enum FaultPoint {
     TargetUnpacking,
     /// Target: the first pages have arrived, but none is stored yet.
     TargetReceivingPages,
+    /// Target: a pre-restore has its blank init, and is about to build the processes.
+    TargetBuilding,
     /// Target: buffering the packets that this node sends to the frozen task.
     TargetHolding,
     /// Target: everything has arrived, but isn't acknowledged to the source yet.
@@ -102,6 +104,7 @@ impl FaultPoint {
             FaultPoint::TargetPrepared => "target-prepared",
             FaultPoint::TargetUnpacking => "target-unpacking",
             FaultPoint::TargetReceivingPages => "target-receiving-pages",
+            FaultPoint::TargetBuilding => "target-building",
             FaultPoint::TargetHolding => "target-holding",
             FaultPoint::TargetSealed => "target-sealed",
             FaultPoint::TargetReceived => "target-received",

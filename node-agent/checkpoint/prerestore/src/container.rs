@@ -1,0 +1,151 @@
+//! The original container as the source's kernel sees it. All readers start here.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+
+use checkpoint_inspect::spec::{DumpSpec, RestoreSecurityContext};
+use checkpoint_memory::dirty::DirtyTracking;
+use checkpoint_process::kernel::{KernelStruct, KernelThread, read_kernel};
+
+use crate::error::{Result, Unsupported, require};
+use crate::{INIT, Id};
+
+/// The container to migrate.
+#[derive(Debug, Clone)]
+pub struct SourceSpec {
+    pub container: DumpSpec,
+    pub sandbox: RestoreSecurityContext,
+    /// The upper directory of the container's root.
+    pub upper_dir: PathBuf,
+    pub tracking: DirtyTracking,
+}
+
+/// The living processes of a container.
+pub(crate) struct Container(pub(crate) BTreeMap<Id, Process>);
+
+pub(crate) struct Process {
+    pub(crate) id: Id,
+    pub(crate) pid: i32,
+    /// Zero stands for a process outside the container.
+    pub(crate) parent: Id,
+    pub(crate) session: Id,
+    pub(crate) group: Id,
+    /// The `signal_struct`, which has all that the threads share.
+    pub(crate) shared: KernelStruct,
+    /// Starts with the main thread.
+    pub(crate) threads: Vec<Thread>,
+}
+
+pub(crate) struct Thread {
+    pub(crate) id: Id,
+    pub(crate) tid: i32,
+    pub(crate) handle: KernelThread,
+    pub(crate) task: KernelStruct,
+}
+
+/// The container's PID namespace, by its depth. Its parent is the agent's.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PidNamespace(u64);
+
+impl SourceSpec {
+    /// Reads a user or group ID from a struct, as the container sees it.
+    pub(crate) fn user(&self, of: &KernelStruct, member: &str) -> Result<u32> {
+        self.inside(of.get(member)?)
+    }
+
+    pub(crate) fn inside(&self, id: u32) -> Result<u32> {
+        let extent = self.sandbox.ids.iter().find(|[_, outside, count]| id.wrapping_sub(*outside) < *count);
+        let [inside, outside, _] = extent.ok_or(Unsupported::Sandbox)?;
+        Ok(id - outside + inside)
+    }
+}
+
+impl Container {
+    pub(crate) fn init(&self) -> Result<&Process> {
+        Ok(self.0.get(&INIT).ok_or(Unsupported::Unsettled)?)
+    }
+
+    pub(crate) fn by_pid(&self, pid: i32) -> Option<&Process> {
+        self.0.values().find(|process| process.pid == pid)
+    }
+}
+
+impl FromIterator<Process> for Container {
+    fn from_iter<I: IntoIterator<Item = Process>>(processes: I) -> Self {
+        Self(processes.into_iter().map(|process| (process.id, process)).collect())
+    }
+}
+
+impl Process {
+    /// Leaves out the threads that exit meanwhile.
+    pub(crate) fn read(pid: i32, namespace: PidNamespace) -> Result<Self> {
+        const GROUP: usize = 2;
+        const SESSION: usize = 3;
+
+        let mut threads = Vec::new();
+        for handle in KernelThread::all_of(pid)? {
+            let task = handle.read()?;
+            if let Ok((tid, id @ INIT..)) = namespace.ids_of(&task) {
+                threads.push(Thread { id, tid, handle, task });
+            }
+        }
+        let leader = threads.first().ok_or(Unsupported::Unsettled)?;
+        require(leader.tid == pid, Unsupported::Unsettled)?;
+
+        let parent =
+            leader.task.follow("real_parent", "task_struct")?.follow("group_leader", "task_struct")?;
+        let shared = leader.task.follow("signal", "signal_struct")?;
+        let pids = words(shared.bytes("pids")?);
+        Ok(Self {
+            id: leader.id,
+            pid,
+            parent: namespace.ids_of(&parent)?.1,
+            session: namespace.translate(pids[SESSION])?.1,
+            group: namespace.translate(pids[GROUP])?.1,
+            shared,
+            threads,
+        })
+    }
+
+    /// Returns the main thread's `task_struct`.
+    pub(crate) fn task(&self) -> &KernelStruct {
+        &self.threads[0].task
+    }
+
+    pub(crate) fn file_table(&self) -> io::Result<KernelStruct> {
+        self.task().follow("files", "files_struct")?.follow("fdt", "fdtable")
+    }
+
+    pub(crate) fn proc_path(&self, name: impl std::fmt::Display) -> PathBuf {
+        format!("/proc/{}/{name}", self.pid).into()
+    }
+}
+
+impl PidNamespace {
+    pub(crate) fn of(init: i32) -> io::Result<Self> {
+        KernelThread::get(init)?.read()?.follow("thread_pid", "pid")?.get("level").map(Self)
+    }
+
+    pub(crate) fn ids_of(self, task: &KernelStruct) -> io::Result<(i32, Id)> {
+        self.translate(task.get("thread_pid")?)
+    }
+
+    /// Returns the numbers of a `struct pid` on the host and in the container, or zeros for an outsider.
+    fn translate(self, address: u64) -> io::Result<(i32, Id)> {
+        const UPID_BYTES: u64 = 16;
+
+        let pid = KernelStruct::read("pid", address)?;
+        if pid.get::<u64>("level")? != self.0 {
+            return Ok((0, 0));
+        }
+
+        let both = read_kernel(pid.address_of("numbers")? + (self.0 - 1) * UPID_BYTES, 32)?;
+        let (numbers, _) = both.as_chunks();
+        Ok((i32::from_ne_bytes(numbers[0]), u32::from_ne_bytes(numbers[4])))
+    }
+}
+
+pub(crate) fn words(bytes: &[u8]) -> Vec<u64> {
+    bytes.as_chunks().0.iter().copied().map(u64::from_ne_bytes).collect()
+}

@@ -1,0 +1,121 @@
+//! Why a pre-restore ends.
+
+use std::io;
+use std::path::PathBuf;
+
+use checkpoint_process::freezer::FreezerError;
+use checkpoint_process::inject::InjectError;
+
+pub(crate) type Result<T> = std::result::Result<T, Error>;
+
+/// No error harms the original container.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("pre-restore doesn't support {0}")]
+    Unsupported(Unsupported),
+    #[error("the source has described an invalid {0}")]
+    Invalid(&'static str),
+    #[error("failed to decode the source's description")]
+    Encoding(#[from] postcard::Error),
+    #[error("{call} failed in thread {thread} of the copy")]
+    Call {
+        thread: u32,
+        call: String,
+        #[source]
+        cause: io::Error,
+    },
+    #[error("the copy differs from the original in {0}")]
+    Differs(String),
+    #[error("the copy shares fewer pages than the original, and needs a higher memory limit")]
+    OverLimit,
+    #[error(transparent)]
+    Freezer(#[from] FreezerError),
+    #[error(transparent)]
+    Inject(#[from] InjectError),
+    #[error(transparent)]
+    Os(#[from] io::Error),
+}
+
+/// What is left to CRIU. Each completes the sentence "pre-restore doesn't support".
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Unsupported {
+    #[error("groups, post-copy, stop-and-copy or a kernel without dirty tracking")]
+    Mode,
+    #[error("a freeze before its first round")]
+    NoTime,
+    #[error("tasks with several containers")]
+    Sidecars,
+    #[error("containers that are unconfined, or may use rseq, cgroups or an administrator's capabilities")]
+    Sandbox,
+    #[error("terminals")]
+    Terminal,
+    #[error("a target with another vDSO or other vector registers")]
+    Platform,
+    #[error("a target whose clock runs slow")]
+    ClockDrift,
+    #[error("a change to {0:?} during the migration")]
+    ChangedPath(PathBuf),
+    #[error("this much queued data or memory in files outside the image")]
+    Size,
+
+    #[error("a process that is stopped, exiting or traced")]
+    Unsettled,
+    #[error("a process that has lost its session or its group's leader")]
+    Orphan,
+    #[error("unusual flags of clone(2)")]
+    CloneFlags,
+    #[error("32-bit code")]
+    Not64Bit,
+    #[error("seccomp filters of the task's own")]
+    Seccomp,
+    #[error("real-time scheduling, or controls of speculation")]
+    Scheduling,
+    #[error("POSIX timers and timers of CPU time")]
+    Timer,
+    #[error("this use of signal {0}")]
+    Signal(i32),
+
+    #[error("the mapping at {address:#x}, with flags {flags:#x}")]
+    Mapping { address: u64, flags: u64 },
+    #[error("mlockall(2), or a vDSO that has been moved")]
+    AddressSpace,
+    #[error("semaphores, message queues, or System V memory that is large or partly mapped")]
+    Ipc,
+
+    #[error("the file {0:?}")]
+    File(PathBuf),
+    #[error("a process at its limit of open files")]
+    FullFileTable,
+    #[error("leases, or file locks on mounts that are handed over")]
+    Lock,
+    #[error("an epoll watch on a descriptor that has been closed")]
+    EpollWatch,
+    #[error("sockets of family {family}, type {kind} and protocol {protocol}")]
+    SocketType { family: i32, kind: i32, protocol: i32 },
+    #[error("the socket option {number} of level {level}")]
+    SocketOption { level: i32, number: i32 },
+    /// Names the member of the kernel's struct.
+    #[error("a socket that has `{0}` set")]
+    SocketFeature(&'static str),
+    #[error("a TCP socket in state {0}")]
+    TcpState(u8),
+    #[error("this kind of Unix connection")]
+    UnixConnection,
+}
+
+impl From<Unsupported> for Error {
+    fn from(what: Unsupported) -> Self {
+        Self::Unsupported(what)
+    }
+}
+
+impl From<rustix::io::Errno> for Error {
+    fn from(errno: rustix::io::Errno) -> Self {
+        Self::Os(errno.into())
+    }
+}
+
+/// Fails unless the condition holds.
+pub(crate) fn require(condition: bool, otherwise: impl Into<Error>) -> Result<()> {
+    if condition { Ok(()) } else { Err(otherwise.into()) }
+}

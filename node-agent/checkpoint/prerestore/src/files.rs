@@ -1,0 +1,226 @@
+//! Descriptors, and the open file descriptions that they refer to (open(2)).
+//!
+//! The first process that has a file creates it, and the others take it from there.
+
+mod epoll;
+mod events;
+mod inet;
+mod locks;
+mod pipes;
+mod read;
+mod socket;
+mod tables;
+mod tcp;
+mod unix;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use checkpoint_fixups::locks::HeldLock;
+use serde::{Deserialize, Serialize};
+
+use self::epoll::Epoll;
+use self::events::EventFile;
+use self::inet::InetSocket;
+use self::locks::Lock;
+use self::pipes::Pipe;
+pub(crate) use self::read::{check, read};
+use self::tables::{Place, Tables};
+use self::unix::UnixSocket;
+use crate::error::{Error, Result};
+use crate::mappings::SharedFds;
+use crate::paths::NamedFile;
+use crate::script::{SCRATCH_FD, Script, call};
+use crate::{INIT, Id};
+
+/// Where the copy's init keeps its standard streams.
+const STREAM_FDS: [i32; 3] = [3, 1, 2];
+
+/// The flags that only open(2) sets, and those that `F_SETFL` sets.
+const OPEN_FLAGS: i32 = libc::O_ACCMODE | libc::O_PATH | libc::O_SYNC | libc::O_DIRECTORY | libc::O_NOFOLLOW;
+const STATUS_FLAGS: i32 = libc::O_APPEND | libc::O_DIRECT | libc::O_NOATIME | libc::O_NONBLOCK;
+
+/// An index into [`Files::open`].
+type FileId = usize;
+
+/// The descriptors of one process.
+type Table = BTreeMap<i32, Descriptor>;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Files {
+    tables: BTreeMap<Id, Table>,
+    open: Vec<OpenFile>,
+    /// By inode number on the source.
+    pipes: BTreeMap<u64, Pipe>,
+    locks: Vec<Lock>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Descriptor {
+    file: FileId,
+    closes_on_exec: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct OpenFile {
+    flags: i32,
+    position: u64,
+    recipient: Option<SignalRecipient>,
+    object: Object,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Object {
+    Named(Arc<NamedFile>),
+    SharedMemory { inode: u64 },
+    Pipe { inode: u64 },
+    Event(EventFile),
+    Epoll(Epoll),
+    Inet(Box<InetSocket>),
+    Unix(Box<UnixSocket>),
+}
+
+/// Who gets `SIGIO` (`F_SETOWN_EX`, `F_SETSIG`).
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct SignalRecipient {
+    kind: u32,
+    process: Id,
+    /// The real and the effective user, whose rights the signal has.
+    users: [u32; 2],
+    signal: i32,
+}
+
+/// The order in which files are created. A listener keeps other sockets from binding its port, and a
+/// connection needs its listener.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    First,
+    Listeners,
+    Connections,
+}
+
+/// Frees [`SCRATCH_FD`] in the blank init.
+pub(crate) fn set_streams_aside(script: &mut Script) {
+    call!(script, dup2(libc::STDIN_FILENO, STREAM_FDS[0]));
+    call!(script, close(SCRATCH_FD));
+}
+
+impl Files {
+    pub(crate) fn processes(&self) -> impl Iterator<Item = &Id> {
+        self.tables.keys()
+    }
+
+    pub(crate) fn locks(&self) -> Vec<HeldLock> {
+        self.locks.iter().map(HeldLock::from).collect()
+    }
+
+    pub(crate) fn restore(&self, shared: &SharedFds, script: &mut Script) -> Result<()> {
+        let held = STREAM_FDS.iter().chain(shared.values()).copied();
+        let mut tables = Tables::new(&self.tables, self.open.len(), held, script)?;
+        tables.script.switch_to(INIT);
+        let streams = STREAM_FDS.map(|fd| tables.park(fd));
+        let shared = shared.iter().map(|(inode, fd)| (*inode, tables.park(*fd))).collect();
+
+        self.create_pipes(&streams, &mut tables)?;
+        let mut files: Vec<_> = self.open.iter().enumerate().collect();
+        files.sort_by_key(|(_, file)| file.stage());
+        for (id, file) in files {
+            if !tables.has(id) {
+                tables.visit(id);
+                self.create(id, file, &shared, &mut tables)?;
+            }
+        }
+        tables.complete();
+
+        for (id, file) in self.open.iter().enumerate() {
+            let fd = tables.visit(id);
+            file.activate(fd, tables.lowest_free(), tables.script)?;
+        }
+        // Closing any descriptor of a file would release its locks, so they come last.
+        for lock in &self.locks {
+            lock.restore(script)?;
+        }
+        Ok(())
+    }
+
+    fn create_pipes(&self, streams: &[Place], tables: &mut Tables<'_>) -> Result<()> {
+        let mut by_pipe = BTreeMap::<u64, Vec<FileId>>::new();
+        for (id, file) in self.open.iter().enumerate() {
+            if let Object::Pipe { inode } = file.object {
+                by_pipe.entry(inode).or_default().push(id);
+            }
+        }
+
+        for (inode, ids) in by_pipe {
+            tables.visit(ids[0]);
+            let ends = self.pipes.get(&inode).ok_or(Error::Invalid("pipe"))?.create(streams, tables)?;
+            for id in ids {
+                tables.visit(id);
+                let fd = ends.open(self.open[id].flags, tables);
+                tables.settle(id, fd);
+            }
+            ends.release(tables);
+        }
+        Ok(())
+    }
+
+    fn create(
+        &self,
+        id: FileId,
+        file: &OpenFile,
+        shared: &BTreeMap<u64, Place>,
+        tables: &mut Tables<'_>,
+    ) -> Result<()> {
+        let flags = file.flags & OPEN_FLAGS;
+        let fd = match &file.object {
+            Object::Named(named) => tables.open(|fd, script| named.open(flags, fd, script))?,
+            Object::SharedMemory { inode } => {
+                tables.reopen(*shared.get(inode).ok_or(Error::Invalid("memfd"))?, flags)
+            }
+            Object::Pipe { .. } => return Err(Error::Invalid("pipe")),
+            Object::Event(event) => tables.open(|fd, script| event.create(fd, script))?,
+            Object::Epoll(_) => tables.open(Epoll::create)?,
+            Object::Inet(socket) => tables.open(|fd, script| socket.create(fd, script))?,
+            Object::Unix(socket) => return socket.create(id, &self.open, tables),
+        };
+        tables.settle(id, fd);
+        Ok(())
+    }
+}
+
+impl OpenFile {
+    fn stage(&self) -> Stage {
+        match &self.object {
+            Object::Inet(socket) => socket.stage(),
+            Object::Unix(socket) if socket.is_connection() => Stage::Connections,
+            _ => Stage::First,
+        }
+    }
+
+    /// Does what needs the other files to exist.
+    fn activate(&self, fd: i32, spare_fd: i32, script: &mut Script) -> Result<()> {
+        const F_SETSIG: i32 = 10;
+        const F_SETOWN_EX: i32 = 15;
+
+        match &self.object {
+            Object::Epoll(epoll) => epoll.restore_watches(fd, script),
+            Object::Inet(socket) => socket.activate(fd, spare_fd, script)?,
+            Object::Unix(socket) => socket.activate(fd, script)?,
+            _ => {}
+        }
+
+        if self.position != 0 {
+            call!(script, lseek(fd, self.position, libc::SEEK_SET)).returning(self.position);
+        }
+        if let Some(SignalRecipient { kind, process, users, signal }) = self.recipient {
+            call!(script, setresuid(users[0], users[1], -1));
+            call!(script, fcntl(fd, F_SETOWN_EX, [kind, process]));
+            call!(script, fcntl(fd, F_SETSIG, signal));
+            call!(script, setresuid(0, 0, -1));
+        }
+        if self.flags & libc::O_PATH == 0 {
+            call!(script, fcntl(fd, libc::F_SETFL, self.flags & (STATUS_FLAGS | libc::O_ASYNC)));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,191 @@
+//! TCP and UDP sockets (ip(7), ipv6(7)). Unread datagrams are dropped, as a network might drop them.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+
+use super::Stage;
+use super::read::RawFile;
+use super::socket::{BUFFER_BYTES_MAX, CLOSED, ESTABLISHED, LISTENING, RawSocket, Settings, require_unset};
+use super::tcp::Connection;
+use crate::error::{Error, Result, Unsupported, require};
+use crate::script::{Script, Step, call};
+
+/// The options that restoring a socket changes, or that would keep its queue from filling.
+const SET_LAST: [(i32, i32); 4] = [
+    (libc::SOL_SOCKET, libc::SO_REUSEADDR),
+    (libc::SOL_SOCKET, libc::SO_DONTROUTE),
+    (libc::SOL_SOCKET, SO_BUF_LOCK),
+    (libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT),
+];
+const SO_BUF_LOCK: i32 = 72;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct InetSocket {
+    local: SocketAddr,
+    role: Role,
+    settings: Settings,
+    /// The sizes of the send and the receive buffer, unless those of a new socket will do.
+    buffers: Option<[u32; 2]>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Role {
+    Udp {
+        peer: Option<SocketAddr>,
+    },
+    Unconnected,
+    Listener {
+        backlog: u32,
+    },
+    Connection(Connection),
+    /// A connection that both sides have closed, and that has nothing left to read.
+    Finished,
+}
+
+impl InetSocket {
+    pub(super) fn read(socket: &RawSocket, raw: &RawFile<'_>) -> Result<Self> {
+        /// `SOCK_SNDBUF_LOCK` and `SOCK_RCVBUF_LOCK`, which say that the task has chosen a size.
+        const BUFFER_LOCKS: u8 = 0b11;
+        const BOTH_WAYS: u8 = 0b11;
+
+        check_features(socket)?;
+        let sock = &socket.sock;
+        let fd = raw.duplicate()?;
+        let settings = Settings::read(socket, &fd, raw)?;
+        let [local, peer] = addresses(socket)?;
+
+        let role = match (socket.kind, socket.state) {
+            (libc::SOCK_DGRAM, state) => Role::Udp { peer: (state == ESTABLISHED).then_some(peer) },
+            (_, CLOSED) if sock.get::<u8>("sk_shutdown")? == BOTH_WAYS => Role::Finished,
+            (_, CLOSED) => Role::Unconnected,
+            (_, LISTENING) => Role::Listener { backlog: socket.backlog()? },
+            _ => Role::Connection(Connection::read(socket, &fd, [local, peer], raw.survey)?),
+        };
+
+        let mut needs_buffers = sock.get::<u8>("sk_userlocks")? & BUFFER_LOCKS != 0;
+        match &role {
+            Role::Connection(connection) => needs_buffers |= connection.is_busy(),
+            Role::Finished => require(rustix::io::ioctl_fionread(&fd)? == 0, Unsupported::TcpState(CLOSED))?,
+            _ => require_unset(sock, &["sk_shutdown", "sk_ack_backlog"])?,
+        }
+        let buffers = [sock.get("sk_sndbuf")?, sock.get("sk_rcvbuf")?];
+        require(buffers.iter().all(|bytes| *bytes <= BUFFER_BYTES_MAX), Unsupported::Size)?;
+        Ok(Self { local, role, settings, buffers: needs_buffers.then_some(buffers) })
+    }
+
+    pub(super) fn stage(&self) -> Stage {
+        match self.role {
+            Role::Listener { .. } => Stage::Listeners,
+            Role::Connection(_) => Stage::Connections,
+            _ => Stage::First,
+        }
+    }
+
+    pub(super) fn create(&self, fd: i32, script: &mut Script) -> Result<()> {
+        let family = if self.local.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
+        let kind = if matches!(self.role, Role::Udp { .. }) { libc::SOCK_DGRAM } else { libc::SOCK_STREAM };
+        call!(script, socket(family, kind | libc::SOCK_NONBLOCK, 0)).returning(fd);
+        self.settings.owner.restore(fd, script);
+        self.settings.set_options(fd, |option| !SET_LAST.contains(&option), script)?;
+
+        if let Role::Connection(connection) = &self.role {
+            resize_buffers(fd, self.buffers.map(|_| [BUFFER_BYTES_MAX; 2]), script)?;
+            connection.repair(fd, self.local, script)?;
+
+            // A peer inside the task may resume first, and must not find more room than there was.
+            let sizes = self.buffers.map(|[_, receive_bytes]| [BUFFER_BYTES_MAX, receive_bytes]);
+            return resize_buffers(fd, sizes, script);
+        }
+
+        if let Role::Finished = self.role {
+            call!(script, shutdown(fd, libc::SHUT_RDWR)).tolerating(libc::ENOTCONN);
+            return Ok(());
+        }
+
+        // The task may have shared a port, and changed its options since.
+        call!(script, setsockopt(fd, libc::SOL_SOCKET, libc::SO_REUSEADDR, [1_u32], size_of::<u32>()));
+        if self.local.port() != 0 || !self.local.ip().is_unspecified() {
+            let local = encode(self.local);
+            call!(script, bind(fd, &local[..], local.len()));
+        }
+
+        if let Role::Listener { backlog } = self.role {
+            call!(script, listen(fd, backlog));
+        } else if let Role::Udp { peer: Some(peer) } = self.role {
+            let peer = encode(peer);
+            call!(script, connect(fd, &peer[..], peer.len()));
+        }
+        Ok(())
+    }
+
+    /// Lets a connection send, now that a peer inside the task exists too. `spare_fd` is the lowest free one.
+    pub(super) fn activate(&self, fd: i32, spare_fd: i32, script: &mut Script) -> Result<()> {
+        if let Role::Connection(connection) = &self.role {
+            connection.resume(fd, self.local, spare_fd, script)?;
+        }
+        resize_buffers(fd, self.buffers, script)?;
+        self.settings.set_options(fd, |option| SET_LAST.contains(&option), script)
+    }
+}
+
+/// Returns a `struct sockaddr_in` or `struct sockaddr_in6`.
+pub(super) fn encode(address: SocketAddr) -> Vec<u8> {
+    let port = address.port().to_be_bytes();
+    match address.ip() {
+        IpAddr::V4(ip) => [&libc::AF_INET.to_le_bytes()[..2], &port, &ip.octets(), &[0; 8]].concat(),
+        IpAddr::V6(ip) => {
+            [&libc::AF_INET6.to_le_bytes()[..2], &port, &[0; 4], &ip.octets(), &[0; 4]].concat()
+        }
+    }
+}
+
+fn resize_buffers(fd: i32, sizes: Option<[u32; 2]>, script: &mut Script) -> Result<()> {
+    if let Some([send_bytes, receive_bytes]) = sizes {
+        require(send_bytes.max(receive_bytes) <= BUFFER_BYTES_MAX, Error::Invalid("socket buffer"))?;
+        script.push(Step::ResizeBuffers { fd, send_bytes, receive_bytes });
+    }
+    Ok(())
+}
+
+/// Refuses IP options, multicast groups, programs that choose a listener, kTLS and TCP authentication.
+fn check_features(socket: &RawSocket) -> Result<()> {
+    let inet = socket.read_as("inet_sock")?;
+    require_unset(&inet, &["mc_list"])?;
+    if inet.is_set("inet_opt")? {
+        require_unset(&inet.follow("inet_opt", "ip_options_rcu")?, &["opt.optlen"])?;
+    }
+    if socket.family == libc::AF_INET6 {
+        require_unset(&inet.follow("pinet6", "ipv6_pinfo")?, &["opt", "ipv6_mc_list", "ipv6_ac_list"])?;
+    }
+    if socket.sock.is_set("sk_reuseport_cb")? {
+        require_unset(&socket.sock.follow("sk_reuseport_cb", "sock_reuseport")?, &["prog"])?;
+    }
+    if socket.kind == libc::SOCK_DGRAM {
+        return require_unset(&socket.sock, &["sk_write_queue.qlen"]);
+    }
+
+    let tcp = socket.read_as("tcp_sock")?;
+    // A kernel that is built without a feature lacks its member.
+    let keys: Vec<_> = ["md5sig_info", "ao_info"].into_iter().filter(|member| tcp.has(member)).collect();
+    require_unset(&tcp, &keys)?;
+    require_unset(&tcp, &["inet_conn.icsk_ulp_ops", "urg_data"])
+}
+
+/// Returns the local and the remote address. getpeername(2) may show a service's address instead.
+fn addresses(RawSocket { sock, family, .. }: &RawSocket) -> io::Result<[SocketAddr; 2]> {
+    let ip = |v4, v6| -> io::Result<IpAddr> {
+        if *family == libc::AF_INET {
+            return Ok(sock.get::<u32>(v4)?.to_ne_bytes().into());
+        }
+        Ok(<[u8; 16]>::try_from(sock.bytes(v6)?).map_err(io::Error::other)?.into())
+    };
+
+    let local = ip("__sk_common.skc_rcv_saddr", "__sk_common.skc_v6_rcv_saddr")?;
+    let peer = ip("__sk_common.skc_daddr", "__sk_common.skc_v6_daddr")?;
+    Ok([
+        SocketAddr::new(local, sock.get("__sk_common.skc_num")?),
+        SocketAddr::new(peer, u16::from_be(sock.get("__sk_common.skc_dport")?)),
+    ])
+}

@@ -1,0 +1,107 @@
+//! Pipes (pipe(7)), including the container's standard streams.
+
+use std::io::{self, Read};
+use std::os::fd::OwnedFd;
+
+use rustix::io::ioctl_fionread;
+use rustix::pipe::{SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, tee};
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+use super::read::RawFile;
+use super::tables::{Place, Tables};
+use crate::credentials::Owner;
+use crate::error::{Error, Result, Unsupported, require};
+use crate::script::{CHUNK_BYTES, call};
+
+/// The kernel's `O_LARGEFILE`, which open(2) sets and pipe(2) doesn't.
+const OPENED: i32 = 0o100_000;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Pipe {
+    /// Which standard stream this is. The shim has its other end.
+    stream: Option<usize>,
+    owner: Owner,
+    capacity_bytes: usize,
+    data: ByteBuf,
+}
+
+/// The parked ends of a pipe.
+pub(super) struct Ends {
+    reader: Place,
+    writer: Place,
+}
+
+impl Pipe {
+    /// Only a readable end shows the data.
+    pub(super) fn read(raw: &RawFile<'_>, inode: u64) -> Result<Self> {
+        let spec = raw.survey.spec;
+        let end = raw.duplicate()?;
+        let stream = spec.container.stdio.iter().position(|pipe| *pipe == Some(inode));
+        let capacity_bytes = fcntl_getpipe_size(&end)?;
+
+        let is_readable = raw.flags()? & libc::O_ACCMODE != libc::O_WRONLY;
+        let data = if is_readable && stream.is_none() { peek(&end, capacity_bytes)? } else { Vec::new() };
+        Ok(Self { stream, owner: Owner::of_inode(&raw.inode, spec)?, capacity_bytes, data: data.into() })
+    }
+
+    pub(super) fn has_data(&self) -> bool {
+        !self.data.is_empty()
+    }
+
+    pub(super) fn create(&self, streams: &[Place], tables: &mut Tables<'_>) -> Result<Ends> {
+        let ends = match self.stream {
+            Some(stream) => {
+                let end = *streams.get(stream).ok_or(Error::Invalid("stream"))?;
+                require(!self.has_data(), Error::Invalid("stream"))?;
+                Ends { reader: end, writer: end }
+            }
+            None => {
+                let [reader, writer] = [tables.next_fd(), tables.next_fd()];
+                call!(tables.script, pipe2([0_u32; 2], libc::O_NONBLOCK));
+                Ends { reader: tables.park(reader), writer: tables.park(writer) }
+            }
+        };
+
+        let Place { process, fd } = ends.writer;
+        let script = &mut *tables.script;
+        script.switch_to(process);
+        self.owner.restore(fd, script);
+        call!(script, fcntl(fd, libc::F_SETPIPE_SZ, self.capacity_bytes));
+        for chunk in self.data.chunks(CHUNK_BYTES) {
+            call!(script, write(fd, chunk, chunk.len())).returning(chunk.len());
+        }
+        Ok(ends)
+    }
+}
+
+impl Ends {
+    pub(super) fn release(self, tables: &mut Tables<'_>) {
+        tables.release(self.reader);
+        if self.writer.fd != self.reader.fd {
+            tables.release(self.writer);
+        }
+    }
+
+    /// Returns a new descriptor for one of the ends, or for what a path like `/dev/stdout` has opened.
+    pub(super) fn open(&self, flags: i32, tables: &mut Tables<'_>) -> i32 {
+        match flags & (OPENED | libc::O_ACCMODE) {
+            libc::O_RDONLY => tables.fetch(self.reader),
+            libc::O_WRONLY => tables.fetch(self.writer),
+            _ => tables.reopen(self.writer, flags & libc::O_ACCMODE),
+        }
+    }
+}
+
+fn peek(pipe: &OwnedFd, capacity_bytes: usize) -> Result<Vec<u8>> {
+    let mut data = vec![0; usize::try_from(ioctl_fionread(pipe)?).map_err(io::Error::other)?];
+    if !data.is_empty() {
+        // Spliced buffers can hold more than a page each.
+        require(data.len() <= capacity_bytes, Unsupported::Size)?;
+        let (mut reader, writer) = io::pipe()?;
+        fcntl_setpipe_size(&writer, capacity_bytes)?;
+        tee(pipe, writer, data.len(), SpliceFlags::NONBLOCK)?;
+        reader.read_exact(&mut data)?;
+    }
+    Ok(data)
+}

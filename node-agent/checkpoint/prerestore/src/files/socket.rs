@@ -1,0 +1,133 @@
+//! What all sockets have (socket(7)).
+
+use std::os::fd::{AsFd, OwnedFd};
+
+use checkpoint_inspect::verify::{Socket, SocketOption};
+use checkpoint_process::kernel::KernelStruct;
+use libc::{AF_INET, AF_INET6, AF_UNIX, IPPROTO_TCP, IPPROTO_UDP, SOCK_DGRAM, SOCK_STREAM};
+use rustix::net::{RecvFlags, recv};
+use serde::{Deserialize, Serialize};
+
+use super::read::RawFile;
+use crate::credentials::Owner;
+use crate::error::{Error, Result, Unsupported, require};
+use crate::script::{CHUNK_BYTES, Script, call};
+
+// All families use TCP's numbers for these states.
+pub(super) const ESTABLISHED: u8 = 1;
+pub(super) const CLOSED: u8 = 7;
+pub(super) const LISTENING: u8 = 10;
+
+/// The most that the tracer's privileges give a socket's buffer.
+pub(super) const BUFFER_BYTES_MAX: u32 = 128 << 20;
+
+/// A socket of the original, of a type that is supported.
+pub(super) struct RawSocket {
+    pub(super) sock: KernelStruct,
+    pub(super) family: i32,
+    pub(super) kind: i32,
+    pub(super) state: u8,
+    protocol: i32,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Settings {
+    pub(super) owner: Owner,
+    options: Vec<SocketOption>,
+}
+
+impl RawSocket {
+    pub(super) fn read(file: &KernelStruct) -> Result<Self> {
+        let sock = file.follow("private_data", "socket")?.follow("sk", "sock")?;
+        let family = sock.get("__sk_common.skc_family")?;
+        let kind = sock.get("sk_type")?;
+        let protocol = sock.get("sk_protocol")?;
+
+        let is_supported = matches!(
+            (family, (kind, protocol)),
+            (AF_UNIX, _) | (AF_INET | AF_INET6, (SOCK_STREAM, IPPROTO_TCP) | (SOCK_DGRAM, IPPROTO_UDP))
+        );
+        require(is_supported, Unsupported::SocketType { family, kind, protocol })?;
+        Ok(Self { state: sock.get("__sk_common.skc_state")?, sock, family, kind, protocol })
+    }
+
+    /// Reads the larger struct that starts with the `struct sock`.
+    pub(super) fn read_as(&self, name: &str) -> Result<KernelStruct> {
+        Ok(KernelStruct::read(name, self.sock.address())?)
+    }
+
+    pub(super) fn backlog(&self) -> Result<u32> {
+        Ok(self.sock.get("sk_max_ack_backlog")?)
+    }
+}
+
+impl Settings {
+    pub(super) fn read(socket: &RawSocket, fd: &OwnedFd, raw: &RawFile<'_>) -> Result<Self> {
+        let RawSocket { sock, family, kind, protocol, state } = socket;
+        require_unset(sock, &["sk_err", "sk_error_queue.qlen", "sk_filter", "sk_zckey"])?;
+        // Peeking would move the offset.
+        require(
+            sock.get::<u32>("sk_peek_off")?.cast_signed() < 0,
+            Unsupported::SocketFeature("sk_peek_off"),
+        )?;
+
+        let may_listen_later = *state == CLOSED && !sock.is_set("sk_shutdown")?;
+        let options = Socket {
+            fd: fd.as_fd(),
+            family: *family,
+            kind: *kind,
+            protocol: *protocol,
+            listens: *state == LISTENING || may_listen_later,
+        }
+        .options();
+        if let Some(&SocketOption { level, number, .. }) =
+            options.iter().find(|option| !option.is_unprivileged())
+        {
+            return Err(Unsupported::SocketOption { level, number }.into());
+        }
+        Ok(Self { owner: Owner::of_inode(&raw.inode, raw.survey.spec)?, options })
+    }
+
+    /// Sets the options that `is_due` selects by level and number.
+    pub(super) fn set_options(
+        &self,
+        fd: i32,
+        is_due: impl Fn((i32, i32)) -> bool,
+        script: &mut Script,
+    ) -> Result<()> {
+        for option @ SocketOption { level, number, value } in &self.options {
+            if is_due((*level, *number)) {
+                require(option.is_unprivileged(), Error::Invalid("socket option"))?;
+                call!(script, setsockopt(fd, *level, *number, &value[..], value.len()));
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn require_unset(of: &KernelStruct, members: &[&'static str]) -> Result<()> {
+    members.iter().try_for_each(|member| require(!of.is_set(member)?, Unsupported::SocketFeature(member)))
+}
+
+/// Returns up to `capacity` queued bytes, which stay queued.
+pub(super) fn peek(socket: &OwnedFd, capacity: usize) -> Result<Vec<u8>> {
+    let mut data = vec![0; capacity];
+    let (length, _) = recv(socket, &mut data[..], RecvFlags::PEEK | RecvFlags::DONTWAIT)?;
+    data.truncate(length);
+    Ok(data)
+}
+
+/// Returns all that a stream has received and nobody has read.
+pub(super) fn unread_bytes(socket: &OwnedFd) -> Result<Vec<u8>> {
+    let length = usize::try_from(rustix::io::ioctl_fionread(socket)?).map_err(|_| Unsupported::Size)?;
+    let data = if length == 0 { Vec::new() } else { peek(socket, length)? };
+    require(data.len() == length, Unsupported::SocketFeature("sk_receive_queue"))?;
+    Ok(data)
+}
+
+pub(super) fn send(fd: i32, data: &[u8], script: &mut Script) {
+    for chunk in data.chunks(CHUNK_BYTES) {
+        call!(script, sendto(fd, chunk, chunk.len(), libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL))
+            .returning(chunk.len());
+    }
+}

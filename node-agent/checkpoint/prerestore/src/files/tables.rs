@@ -1,0 +1,201 @@
+//! Gets each open file to its descriptors.
+//!
+//! The kernel gives a new file the lowest free descriptor, so a model of the tables knows each call's
+//! result in advance. A new descriptor is at once *settled* at the numbers that the task has for it, or
+//! *parked* at one that the task doesn't use. So no wanted number is ever in the way.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{FileId, Table};
+use crate::error::{Error, Result, require};
+use crate::script::{Script, call};
+use crate::{INIT, Id};
+
+/// A descriptor of a process.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Place {
+    pub(super) process: Id,
+    pub(super) fd: i32,
+}
+
+/// Methods act in the script's current process.
+pub(super) struct Tables<'a> {
+    pub(super) script: &'a mut Script,
+    processes: BTreeMap<Id, ProcessTable>,
+    /// The first descriptor of each file.
+    homes: Vec<Place>,
+}
+
+#[derive(Default)]
+struct ProcessTable {
+    /// The descriptors that aren't settled yet, and whether they close on exec.
+    missing: BTreeMap<FileId, Vec<(i32, bool)>>,
+    wanted: BTreeSet<i32>,
+    open: BTreeSet<i32>,
+    /// No lower descriptor is free, and none below `first_spare` is free and unwanted.
+    first_free: i32,
+    first_spare: i32,
+    /// Parked pidfds of other processes.
+    pidfds: BTreeMap<Id, i32>,
+}
+
+impl<'a> Tables<'a> {
+    /// The tables start empty, except for the descriptors that init has `held`. Those must be parked first.
+    pub(super) fn new(
+        wanted: &BTreeMap<Id, Table>,
+        files: usize,
+        held: impl Iterator<Item = i32>,
+        script: &'a mut Script,
+    ) -> Result<Self> {
+        let mut processes = BTreeMap::<Id, ProcessTable>::new();
+        let mut homes = Vec::new();
+        for (&process, descriptors) in wanted {
+            let table = processes.entry(process).or_default();
+            for (&fd, descriptor) in descriptors {
+                // Files are numbered in the order in which they appear.
+                require(fd >= 0 && descriptor.file <= homes.len(), Error::Invalid("descriptor"))?;
+                if descriptor.file == homes.len() {
+                    homes.push(Place { process, fd });
+                }
+                table.wanted.insert(fd);
+                table.missing.entry(descriptor.file).or_default().push((fd, descriptor.closes_on_exec));
+            }
+        }
+        require(homes.len() == files, Error::Invalid("number of files"))?;
+
+        processes.entry(INIT).or_default().open.extend(held);
+        Ok(Self { script, processes, homes })
+    }
+
+    /// Switches to a file's first process, and returns its descriptor there.
+    pub(super) fn visit(&mut self, file: FileId) -> i32 {
+        self.script.switch_to(self.homes[file].process);
+        self.homes[file].fd
+    }
+
+    /// Returns whether a file is settled in its first process.
+    pub(super) fn has(&self, file: FileId) -> bool {
+        !self.processes[&self.homes[file].process].missing.contains_key(&file)
+    }
+
+    pub(super) fn lowest_free(&mut self) -> i32 {
+        let table = self.table();
+        while table.open.contains(&table.first_free) {
+            table.first_free += 1;
+        }
+        table.first_free
+    }
+
+    /// Returns the descriptor that the next call creates.
+    pub(super) fn next_fd(&mut self) -> i32 {
+        let fd = self.lowest_free();
+        self.table().open.insert(fd);
+        fd
+    }
+
+    pub(super) fn open(&mut self, create: impl FnOnce(i32, &mut Script) -> Result<()>) -> Result<i32> {
+        let fd = self.next_fd();
+        create(fd, self.script).map(|()| fd)
+    }
+
+    /// Returns a new descriptor for a new description of the same file.
+    pub(super) fn reopen(&mut self, from: Place, flags: i32) -> i32 {
+        let fd = self.next_fd();
+        self.script.reopen(from.process, from.fd, flags & !libc::O_NOFOLLOW).returning(fd);
+        fd
+    }
+
+    /// Returns a new descriptor for the same description.
+    pub(super) fn fetch(&mut self, from: Place) -> i32 {
+        let pidfd = self.pidfd(from.process);
+        let fd = self.next_fd();
+        call!(self.script, pidfd_getfd(pidfd, from.fd, 0)).returning(fd);
+        fd
+    }
+
+    pub(super) fn settle(&mut self, file: FileId, new: i32) {
+        let wanted = self.table().missing.remove(&file).unwrap_or_default();
+        for &(fd, closes_on_exec) in &wanted {
+            if fd == new {
+                call!(self.script, fcntl(fd, libc::F_SETFD, u32::from(closes_on_exec)));
+            } else {
+                call!(self.script, dup3(new, fd, if closes_on_exec { libc::O_CLOEXEC } else { 0 }));
+                self.table().open.insert(fd);
+            }
+        }
+
+        if wanted.iter().all(|(fd, _)| *fd != new) {
+            self.close(new);
+        }
+    }
+
+    /// Settles a file that is parked in any process.
+    pub(super) fn deliver(&mut self, file: FileId, parked: Place) {
+        self.visit(file);
+        let fd = self.fetch(parked);
+        self.settle(file, fd);
+        self.release(parked);
+    }
+
+    /// Closes a parked descriptor early, since it counts against the task's limit.
+    pub(super) fn release(&mut self, parked: Place) {
+        self.script.switch_to(parked.process);
+        self.close(parked.fd);
+    }
+
+    pub(super) fn park(&mut self, new: i32) -> Place {
+        let table = self.table();
+        while table.wanted.contains(&table.first_spare) || table.open.contains(&table.first_spare) {
+            table.first_spare += 1;
+        }
+        let fd = table.first_spare;
+        table.open.insert(fd);
+
+        call!(self.script, dup2(new, fd));
+        self.close(new);
+        Place { process: self.script.thread(), fd }
+    }
+
+    fn close(&mut self, fd: i32) {
+        call!(self.script, close(fd));
+
+        let table = self.table();
+        table.open.remove(&fd);
+        table.first_free = table.first_free.min(fd);
+        if !table.wanted.contains(&fd) {
+            table.first_spare = table.first_spare.min(fd);
+        }
+    }
+
+    /// Gives the files to their other processes, and closes all that is parked.
+    pub(super) fn complete(&mut self) {
+        for process in self.processes.keys().copied().collect::<Vec<_>>() {
+            self.script.switch_to(process);
+            while let Some(&file) = self.table().missing.keys().next() {
+                let fd = self.fetch(self.homes[file]);
+                self.settle(file, fd);
+            }
+
+            let table = self.table();
+            for fd in &table.open - &table.wanted {
+                self.close(fd);
+            }
+        }
+    }
+
+    fn pidfd(&mut self, process: Id) -> i32 {
+        if let Some(&parked) = self.table().pidfds.get(&process) {
+            return parked;
+        }
+
+        let new = self.next_fd();
+        call!(self.script, pidfd_open(process, 0)).returning(new);
+        let parked = self.park(new).fd;
+        self.table().pidfds.insert(process, parked);
+        parked
+    }
+
+    fn table(&mut self) -> &mut ProcessTable {
+        self.processes.entry(self.script.thread()).or_default()
+    }
+}

@@ -1,0 +1,351 @@
+//! TCP connections, which the target recreates in repair mode (`TCP_REPAIR` in linux/tcp.h).
+//!
+//! Repair mode knows only established connections. One that is closing is restored as it was before its
+//! FINs, and then sends or receives them again.
+
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd, OwnedFd};
+
+use checkpoint_fixups::sockets::is_within_task;
+use checkpoint_process::kernel::KernelStruct;
+use checkpoint_process::sys::socket as options;
+use libc::{
+    IPPROTO_TCP, TCP_MAXSEG, TCP_QUEUE_SEQ, TCP_REPAIR, TCP_REPAIR_OPTIONS, TCP_REPAIR_QUEUE,
+    TCP_REPAIR_WINDOW, TCP_TIMESTAMP,
+};
+use rustix::net::sockopt::{set_socket_reuseaddr, socket_reuseaddr};
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+use super::inet::encode;
+use super::read::Survey;
+use super::socket::{ESTABLISHED, RawSocket, peek, send, unread_bytes};
+use crate::error::{Error, Result, Unsupported, require};
+use crate::script::{Script, call};
+
+const FIN_WAIT_1: u8 = 4;
+const FIN_WAIT_2: u8 = 5;
+const CLOSE_WAIT: u8 = 8;
+const LAST_ACK: u8 = 9;
+const CLOSING: u8 = 11;
+
+const REPAIR_ON: u32 = 1;
+const REPAIR_OFF_WITH_PROBE: u32 = 0;
+const REPAIR_OFF: u32 = u32::MAX;
+const RECEIVE_QUEUE: u32 = 1;
+const SEND_QUEUE: u32 = 2;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Connection {
+    peer: SocketAddr,
+    negotiated: Negotiated,
+    /// The fields of `struct tcp_repair_window`.
+    window: [u32; 5],
+    incoming: Incoming,
+    outgoing: Outgoing,
+}
+
+/// The options of the handshake.
+#[derive(Debug, Serialize, Deserialize)]
+struct Negotiated {
+    segment_bytes: u32,
+    has_selective_acks: bool,
+    /// The peer's and the socket's own.
+    window_scales: Option<[u8; 2]>,
+    timestamp: Option<u32>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Incoming {
+    /// The sequence number after `unread`.
+    end: u32,
+    unread: ByteBuf,
+    has_fin: bool,
+    /// Set by a FIN or by `SHUT_RD`.
+    is_shut_down: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Outgoing {
+    /// The sequence number of `unacknowledged`, which `unsent` follows.
+    start: u32,
+    unacknowledged: ByteBuf,
+    unsent: ByteBuf,
+    fin: Fin,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Fin {
+    None,
+    Queued,
+    Sent,
+}
+
+impl Connection {
+    pub(super) fn read(
+        socket: &RawSocket,
+        fd: &OwnedFd,
+        [local, peer]: [SocketAddr; 2],
+        survey: &Survey<'_>,
+    ) -> Result<Self> {
+        if is_within_task(local, peer) {
+            survey.block_loopback()?;
+        }
+
+        let tcp = socket.read_as("tcp_sock")?;
+        let state = tcp.get("inet_conn.icsk_inet.sk.__sk_common.skc_state")?;
+        let (has_own_fin, has_peer_fin) = match state {
+            ESTABLISHED => (false, false),
+            FIN_WAIT_1 | FIN_WAIT_2 => (true, false),
+            CLOSE_WAIT | LAST_ACK | CLOSING if peer.ip().to_canonical().is_ipv4() => {
+                (state != CLOSE_WAIT, true)
+            }
+            _ => return Err(Unsupported::TcpState(state).into()),
+        };
+
+        let next: u32 = tcp.get("rcv_nxt")?;
+        let incoming = Incoming {
+            end: next.wrapping_sub(has_peer_fin.into()),
+            unread: if next == tcp.get::<u32>("copied_seq")? {
+                ByteBuf::new()
+            } else {
+                unread_bytes(fd)?.into()
+            },
+            has_fin: has_peer_fin,
+            is_shut_down: socket.sock.get::<u8>("sk_shutdown")? & 1 != 0,
+        };
+        let window = [
+            earlier(tcp.get("snd_wl1")?, incoming.end),
+            tcp.get("snd_wnd")?,
+            tcp.get::<u32>("max_window")?.max(tcp.get("snd_wnd")?),
+            // A closed window wouldn't take the FIN.
+            tcp.get::<u32>("rcv_wnd")? + u32::from(has_peer_fin),
+            earlier(tcp.get("rcv_wup")?, incoming.end),
+        ];
+        let outgoing = Outgoing::read(&tcp, fd, has_own_fin)?;
+
+        // A packet that was already on its way would make these readings disagree.
+        if !incoming.unread.is_empty() || !outgoing.is_empty() {
+            let again = socket.read_as("tcp_sock")?;
+            for member in ["rcv_nxt", "snd_una"] {
+                require(again.bytes(member)? == tcp.bytes(member)?, Unsupported::TcpState(state))?;
+            }
+        }
+        Ok(Self { peer, negotiated: Negotiated::read(&tcp, fd)?, window, incoming, outgoing })
+    }
+
+    /// Returns whether the buffers of a new socket might be too small.
+    pub(super) fn is_busy(&self) -> bool {
+        let [.., receive_window, _] = self.window;
+        let queued =
+            self.incoming.unread.len() + self.outgoing.unacknowledged.len() + self.outgoing.unsent.len();
+        queued > 4 << 10 || receive_window > 128 << 10
+    }
+
+    /// Connects a new socket, which sends nothing yet.
+    pub(super) fn repair(&self, fd: i32, local: SocketAddr, script: &mut Script) -> Result<()> {
+        let Self { incoming, outgoing, .. } = self;
+        let unread_bytes = u32::try_from(incoming.unread.len()).map_err(|_| Error::Invalid("queue"))?;
+
+        set(fd, TCP_REPAIR, [REPAIR_ON], script);
+        set(fd, TCP_REPAIR_QUEUE, [SEND_QUEUE], script);
+        set(fd, TCP_QUEUE_SEQ, [outgoing.start], script);
+        set(fd, TCP_REPAIR_QUEUE, [RECEIVE_QUEUE], script);
+        set(fd, TCP_QUEUE_SEQ, [incoming.end.wrapping_sub(unread_bytes)], script);
+
+        // Without a handshake, the socket would settle for segments of 536 bytes.
+        set(fd, TCP_MAXSEG, [self.negotiated.segment_bytes.clamp(88, 32767)], script);
+        let [local, peer] = [local, self.peer].map(encode);
+        call!(script, bind(fd, &local[..], local.len()));
+        call!(script, connect(fd, &peer[..], peer.len()));
+        self.negotiated.restore(fd, script);
+
+        send(fd, &incoming.unread, script);
+        set(fd, TCP_REPAIR_WINDOW, self.window, script);
+        Ok(())
+    }
+
+    pub(super) fn resume(
+        &self,
+        fd: i32,
+        local: SocketAddr,
+        spare_fd: i32,
+        script: &mut Script,
+    ) -> Result<()> {
+        let Self { incoming, outgoing, .. } = self;
+
+        if incoming.has_fin {
+            self.receive_fin(fd, local, spare_fd, script)?;
+        }
+
+        if !outgoing.unacknowledged.is_empty() || outgoing.fin == Fin::Sent {
+            set(fd, TCP_REPAIR_QUEUE, [SEND_QUEUE], script);
+            send(fd, &outgoing.unacknowledged, script);
+        }
+        if outgoing.fin == Fin::Sent {
+            call!(script, shutdown(fd, libc::SHUT_WR));
+        }
+
+        // The answer to a probe restarts a transfer, and an idle connection needs none.
+        set(fd, TCP_REPAIR, [if outgoing.is_empty() { REPAIR_OFF } else { REPAIR_OFF_WITH_PROBE }], script);
+        send(fd, &outgoing.unsent, script);
+        if outgoing.fin == Fin::Queued {
+            call!(script, shutdown(fd, libc::SHUT_WR));
+        }
+
+        if incoming.is_shut_down && !incoming.has_fin {
+            call!(script, shutdown(fd, libc::SHUT_RD));
+        }
+        Ok(())
+    }
+
+    /// The socket must not acknowledge the FIN, because a peer that is gone would reset it. So for
+    /// that time it has a source route (RFC 791) that leads nowhere.
+    fn receive_fin(&self, fd: i32, local: SocketAddr, spare_fd: i32, script: &mut Script) -> Result<()> {
+        const VIA_RESERVED_ADDRESS: &[u8] = &[137, 7, 4, 240, 0, 0, 1, 0];
+
+        let set_route = |route: &[u8], script: &mut Script| {
+            call!(script, setsockopt(fd, libc::IPPROTO_IP, libc::IP_OPTIONS, route, route.len()));
+            // This also drops the cached route.
+            let is_on = [u32::from(!route.is_empty())];
+            call!(script, setsockopt(fd, libc::SOL_SOCKET, libc::SO_DONTROUTE, is_on, size_of_val(&is_on)));
+        };
+        let packet = self.fin_packet(local)?;
+        let to = encode(SocketAddr::new(local.ip().to_canonical(), 0));
+
+        set_route(VIA_RESERVED_ADDRESS, script);
+        call!(script, socket(libc::AF_INET, libc::SOCK_RAW, libc::IPPROTO_RAW)).returning(spare_fd);
+        // A duplicate is acknowledged at once, which cancels the delayed ACK.
+        for _ in 0..2 {
+            call!(script, sendto(spare_fd, &packet[..], packet.len(), 0, &to[..], to.len()));
+        }
+        call!(script, close(spare_fd));
+
+        set_route(&[], script);
+        Ok(())
+    }
+
+    /// Builds the peer's FIN (RFC 791, RFC 9293). The kernel completes the IP header.
+    fn fin_packet(&self, local: SocketAddr) -> Result<Vec<u8>> {
+        const TCP: u8 = 6;
+        const HEADER_BYTES: u8 = 20;
+        const FIN_AND_ACK: u8 = 0x11;
+
+        let (IpAddr::V4(from), IpAddr::V4(to)) = (self.peer.ip().to_canonical(), local.ip().to_canonical())
+        else {
+            return Err(Error::Invalid("address"));
+        };
+        let addresses = [from.octets(), to.octets()].concat();
+        let scale = self.negotiated.window_scales.map_or(0, |[peer, _]| peer.min(14));
+        let window = u16::try_from(self.window[1] >> scale).unwrap_or(u16::MAX);
+
+        let mut tcp = [self.peer.port(), local.port()].map(u16::to_be_bytes).concat();
+        tcp.extend([self.incoming.end, self.outgoing.start].map(u32::to_be_bytes).concat());
+        tcp.extend([HEADER_BYTES << 2, FIN_AND_ACK]);
+        tcp.extend(window.to_be_bytes());
+        tcp.extend(checksum(&[&addresses[..], &[0, TCP, 0, HEADER_BYTES], &tcp].concat()).to_be_bytes());
+        tcp.extend([0, 0]);
+
+        Ok([&[0x45, 0, 0, 0, 0, 0, 0, 0, u8::MAX, TCP, 0, 0][..], &addresses, &tcp].concat())
+    }
+}
+
+impl Negotiated {
+    fn read(tcp: &KernelStruct, fd: &OwnedFd) -> Result<Self> {
+        let mut clock = [0; 4];
+        options::get(fd.as_fd(), (IPPROTO_TCP, TCP_TIMESTAMP), &mut clock)?;
+        // The lowest bit is a flag, so the clock may have been rounded down.
+        let timestamp = u32::from_ne_bytes(clock).wrapping_add(2) & !1;
+
+        let scales = [tcp.get("rx_opt.snd_wscale")?, tcp.get("rx_opt.rcv_wscale")?];
+        Ok(Self {
+            segment_bytes: tcp.get("rx_opt.mss_clamp")?,
+            has_selective_acks: tcp.is_set("rx_opt.sack_ok")?,
+            window_scales: tcp.is_set("rx_opt.wscale_ok")?.then_some(scales),
+            timestamp: tcp.is_set("rx_opt.tstamp_ok")?.then_some(timestamp),
+        })
+    }
+
+    fn restore(&self, fd: i32, script: &mut Script) {
+        const SEGMENT_SIZE: u32 = 2;
+        const WINDOW_SCALE: u32 = 3;
+        const SELECTIVE_ACKS: u32 = 4;
+        const TIMESTAMPS: u32 = 8;
+
+        let [peer, own] = self.window_scales.unwrap_or_default().map(u32::from);
+        let mut options = vec![SEGMENT_SIZE, self.segment_bytes, WINDOW_SCALE, peer | own << 16];
+        if self.has_selective_acks {
+            options.extend([SELECTIVE_ACKS, 0]);
+        }
+        if let Some(timestamp) = self.timestamp {
+            options.extend([TIMESTAMPS, 0]);
+            set(fd, TCP_TIMESTAMP, [timestamp], script);
+        }
+
+        let options: Vec<u8> = options.into_iter().flat_map(u32::to_ne_bytes).collect();
+        call!(script, setsockopt(fd, IPPROTO_TCP, TCP_REPAIR_OPTIONS, &options[..], options.len()));
+    }
+}
+
+impl Outgoing {
+    fn read(tcp: &KernelStruct, fd: &OwnedFd, has_fin: bool) -> Result<Self> {
+        let written: u32 = tcp.get("write_seq")?;
+        let next = tcp.get("snd_nxt")?;
+        let end = written.wrapping_sub(has_fin.into());
+        let start = earlier(tcp.get("snd_una")?, end);
+
+        let mut unacknowledged = send_queue(fd, end.wrapping_sub(start) as usize)?;
+        let sent_bytes = earlier(next, end).wrapping_sub(start) as usize;
+        let unsent = unacknowledged.split_off(sent_bytes.min(unacknowledged.len()));
+
+        let fin = match has_fin {
+            false => Fin::None,
+            true if next == written => Fin::Sent,
+            true => Fin::Queued,
+        };
+        Ok(Self { start, unacknowledged: unacknowledged.into(), unsent: unsent.into(), fin })
+    }
+
+    fn is_empty(&self) -> bool {
+        self.unacknowledged.is_empty() && self.unsent.is_empty()
+    }
+}
+
+/// Reads the last `length` bytes that the task has written. Only this needs the original in repair mode.
+fn send_queue(fd: &OwnedFd, length: usize) -> Result<Vec<u8>> {
+    /// The first segment may be partly acknowledged.
+    const SEGMENT_BYTES_MAX: usize = 64 << 10;
+    if length == 0 {
+        return Ok(Vec::new());
+    }
+
+    let set = |option, value: u32| options::set(fd.as_fd(), (IPPROTO_TCP, option), &value.to_ne_bytes());
+    let reuses_address = socket_reuseaddr(fd)?;
+    set(TCP_REPAIR, REPAIR_ON)?;
+    set(TCP_REPAIR_QUEUE, SEND_QUEUE)?;
+    let queue = peek(fd, length + SEGMENT_BYTES_MAX);
+    set(TCP_REPAIR, REPAIR_OFF)?;
+    set_socket_reuseaddr(fd, reuses_address)?;
+
+    let mut queue = queue?;
+    let acknowledged = queue.len().checked_sub(length).ok_or(Unsupported::SocketFeature("sk_write_queue"))?;
+    Ok(queue.split_off(acknowledged))
+}
+
+fn set<const N: usize>(fd: i32, option: i32, value: [u32; N], script: &mut Script) {
+    call!(script, setsockopt(fd, IPPROTO_TCP, option, value, size_of_val(&value)));
+}
+
+/// Compares sequence numbers, which wrap around.
+fn earlier(one: u32, other: u32) -> u32 {
+    if one.wrapping_sub(other).cast_signed() < 0 { one } else { other }
+}
+
+/// RFC 1071.
+fn checksum(bytes: &[u8]) -> u16 {
+    let sum = bytes.as_chunks().0.iter().fold(0_u16, |sum, word| {
+        let (sum, carry) = sum.overflowing_add(u16::from_be_bytes(*word));
+        sum + u16::from(carry)
+    });
+    !sum
+}

@@ -1,0 +1,342 @@
+//! Unix sockets (unix(7)). Each is made again by the calls, the process and the user that first made it,
+//! so that addresses and `SO_PEERCRED` stay the same.
+
+use std::ffi::{CStr, OsStr};
+use std::fs::File;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use checkpoint_process::kernel::{KernelStruct, read_kernel};
+use checkpoint_process::sys::socket as sys;
+use dray_linux::mount_view::MountView;
+use rustix::fs::{Mode, OFlags, ResolveFlags, fstat, openat2};
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+use super::read::RawFile;
+use super::socket::{BUFFER_BYTES_MAX, LISTENING, RawSocket, Settings, require_unset, send, unread_bytes};
+use super::tables::{Place, Tables};
+use super::{FileId, Object, OpenFile};
+use crate::Id;
+use crate::credentials::{Identity, Owner};
+use crate::error::{Result, Unsupported, require};
+use crate::script::{Script, Step, call};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct UnixSocket {
+    kind: i32,
+    /// A `struct sockaddr_un`. An accepted connection has its listener's.
+    address: Option<ByteBuf>,
+    role: Role,
+    settings: Settings,
+    /// One more than the argument of shutdown(2), or zero.
+    shutdown: u32,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Role {
+    /// `file` is set if the address is a path.
+    Unconnected {
+        file: Option<Owner>,
+        listener: Option<(Actor, u32)>,
+    },
+    Connected(Link),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Link {
+    /// `None` if the other end has been closed.
+    peer: Option<FileId>,
+    /// Who made the other end.
+    maker: Actor,
+    unread: ByteBuf,
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Actor {
+    /// `None` if the process has exited.
+    process: Option<Id>,
+    identity: Identity,
+}
+
+/// How a connection came about.
+enum Origin<'a> {
+    Pair { peer: Option<End<'a>> },
+    Accepted { listener: FileId, address: &'a [u8], server: End<'a>, client: End<'a> },
+}
+
+#[derive(Clone, Copy)]
+struct End<'a> {
+    id: FileId,
+    socket: &'a UnixSocket,
+    link: &'a Link,
+}
+
+/// Fails if a connection couldn't be made again.
+pub(super) fn check_connections(files: &[OpenFile]) -> Result<()> {
+    (0..files.len()).filter_map(|id| End::of(id, files)).try_for_each(|end| end.origin(files).map(drop))
+}
+
+impl UnixSocket {
+    pub(super) fn read(socket: &RawSocket, raw: &RawFile<'_>) -> Result<Self> {
+        let unix = socket.read_as("unix_sock")?;
+        require_unset(&unix, &["scm_stat.nr_fds"])?;
+        if unix.has("oob_skb") {
+            require_unset(&unix, &["oob_skb"])?;
+        }
+
+        let fd = raw.duplicate()?;
+        let settings = Settings::read(socket, &fd, raw)?;
+        let address = address(&unix)?;
+        let is_connected = unix.is_set("peer")?;
+        // Boundaries and senders of messages would be lost.
+        if !is_connected || socket.kind != libc::SOCK_STREAM || rustix::net::sockopt::socket_passcred(&fd)? {
+            require_unset(&socket.sock, &["sk_receive_queue.qlen"])?;
+        }
+
+        let role = if is_connected {
+            Role::Connected(Link {
+                peer: peer(&unix, raw)?,
+                maker: Actor::read(socket, &fd, raw)?,
+                unread: unread_bytes(&fd)?.into(),
+            })
+        } else {
+            let file =
+                address.as_ref().and_then(|address| path_of(address)).map(|path| bound_file(path, &fd, raw));
+            let listener = if socket.state == LISTENING {
+                Some((Actor::read(socket, &fd, raw)?, socket.backlog()?))
+            } else {
+                None
+            };
+            Role::Unconnected { file: file.transpose()?, listener }
+        };
+        Ok(Self { kind: socket.kind, address, role, settings, shutdown: socket.sock.get("sk_shutdown")? })
+    }
+
+    pub(super) fn is_connection(&self) -> bool {
+        matches!(self.role, Role::Connected(_))
+    }
+
+    /// Creates and settles the socket, and its peer.
+    pub(super) fn create(&self, id: FileId, files: &[OpenFile], tables: &mut Tables<'_>) -> Result<()> {
+        match &self.role {
+            Role::Connected(link) => End { id, socket: self, link }.create(files, tables),
+            Role::Unconnected { file, listener } => {
+                if let Some((actor, _)) = listener {
+                    actor.visit(tables.script);
+                }
+                let place = self.open(tables);
+                self.bind(place.fd, *file, tables.script);
+                if let Some((actor, backlog)) = listener {
+                    actor.identity.assume(tables.script);
+                    call!(tables.script, listen(place.fd, *backlog));
+                    Identity::ROOT.assume(tables.script);
+                }
+                tables.deliver(id, place);
+                Ok(())
+            }
+        }
+    }
+
+    /// Comes after all connections are made and filled, which options and shutdowns could prevent.
+    pub(super) fn activate(&self, fd: i32, script: &mut Script) -> Result<()> {
+        self.settings.owner.restore(fd, script);
+        if let Some(how) = self.shutdown.checked_sub(1) {
+            call!(script, shutdown(fd, how));
+        }
+        self.settings.set_options(fd, |_| true, script)
+    }
+
+    fn listens_at(&self, address: &ByteBuf, maker: &Actor) -> bool {
+        self.address.as_ref() == Some(address)
+            && matches!(&self.role, Role::Unconnected { listener: Some((actor, _)), .. } if actor == maker)
+    }
+
+    fn open(&self, tables: &mut Tables<'_>) -> Place {
+        let fd = tables.next_fd();
+        call!(tables.script, socket(libc::AF_UNIX, self.kind | libc::SOCK_NONBLOCK, 0)).returning(fd);
+        tables.park(fd)
+    }
+
+    fn bind(&self, fd: i32, file: Option<Owner>, script: &mut Script) {
+        let Some(address) = &self.address else { return };
+        let file = path_of(address).zip(file);
+
+        if let Some((path, _)) = file {
+            // The file has been copied, unless it is in `/dev` or its mount was handed over.
+            script.push(Step::ExpectSocket(path.into()));
+            call!(script, unlink(path)).tolerating(libc::ENOENT);
+        }
+        call!(script, bind(fd, &address[..], address.len()));
+        if let Some((path, Owner { user, group, mode })) = file {
+            call!(script, chown(path, user, group));
+            call!(script, chmod(path, mode & 0o777));
+        }
+    }
+}
+
+impl<'a> End<'a> {
+    fn of(id: FileId, files: &'a [OpenFile]) -> Option<Self> {
+        let Object::Unix(socket) = &files.get(id)?.object else { return None };
+        let Role::Connected(link) = &socket.role else { return None };
+        Some(Self { id, socket, link })
+    }
+
+    fn origin(self, files: &'a [OpenFile]) -> Result<Origin<'a>> {
+        let Some(peer) = self.link.peer else {
+            require(self.socket.address.is_none(), Unsupported::UnixConnection)?;
+            return Ok(Origin::Pair { peer: None });
+        };
+        let peer = Self::of(peer, files).ok_or(Unsupported::UnixConnection)?;
+        require(peer.link.peer == Some(self.id) && peer.id != self.id, Unsupported::UnixConnection)?;
+
+        let (address, server, client) = match (&self.socket.address, &peer.socket.address) {
+            (None, None) if self.link.maker == peer.link.maker => {
+                return Ok(Origin::Pair { peer: Some(peer) });
+            }
+            (Some(address), None) => (address, self, peer),
+            (None, Some(address)) => (address, peer, self),
+            _ => return Err(Unsupported::UnixConnection.into()),
+        };
+
+        let listener = files.iter().position(|file| matches!(&file.object, Object::Unix(socket) if socket.listens_at(address, &client.link.maker)));
+        Ok(Origin::Accepted {
+            listener: listener.ok_or(Unsupported::UnixConnection)?,
+            address,
+            server,
+            client,
+        })
+    }
+
+    fn create(self, files: &[OpenFile], tables: &mut Tables<'_>) -> Result<()> {
+        let (ends, places) = match self.origin(files)? {
+            Origin::Pair { peer } => ([Some(self), peer], self.create_pair(tables)),
+            Origin::Accepted { listener, address, server, client } => {
+                let connected = server.connect_client(address, tables);
+                ([Some(server), Some(client)], [accept(listener, tables), connected])
+            }
+        };
+
+        for (end, other) in ends.iter().zip(places.iter().rev()) {
+            if let Some(End { link, .. }) = end
+                && !link.unread.is_empty()
+            {
+                tables.script.switch_to(other.process);
+                tables.script.push(Step::ResizeBuffers {
+                    fd: other.fd,
+                    send_bytes: BUFFER_BYTES_MAX,
+                    receive_bytes: 0,
+                });
+                send(other.fd, &link.unread, tables.script);
+            }
+        }
+        for (end, place) in ends.into_iter().zip(places) {
+            match end {
+                Some(end) => tables.deliver(end.id, place),
+                None => tables.release(place),
+            }
+        }
+        Ok(())
+    }
+
+    fn create_pair(self, tables: &mut Tables<'_>) -> [Place; 2] {
+        self.link.maker.visit(tables.script);
+        let fds = [tables.next_fd(), tables.next_fd()];
+
+        self.link.maker.identity.assume(tables.script);
+        call!(tables.script, socketpair(libc::AF_UNIX, self.socket.kind, 0, [0_u32; 2]));
+        Identity::ROOT.assume(tables.script);
+        fds.map(|fd| tables.park(fd))
+    }
+
+    fn connect_client(self, address: &[u8], tables: &mut Tables<'_>) -> Place {
+        self.link.maker.visit(tables.script);
+        let client = self.socket.open(tables);
+
+        self.link.maker.identity.assume(tables.script);
+        call!(tables.script, connect(client.fd, address, address.len()));
+        Identity::ROOT.assume(tables.script);
+        client
+    }
+}
+
+impl Actor {
+    fn read(socket: &RawSocket, fd: &OwnedFd, raw: &RawFile<'_>) -> Result<Self> {
+        const PEER_CREDENTIALS: (i32, i32) = (libc::SOL_SOCKET, libc::SO_PEERCRED);
+
+        require(socket.sock.is_set("sk_peer_cred")?, Unsupported::UnixConnection)?;
+
+        // After CRIU's restore, a BPF program may answer in the kernel's place. It rejects a short buffer,
+        // and has the container's own IDs.
+        let mut pid = [0; 4];
+        if sys::get(fd.as_fd(), PEER_CREDENTIALS, &mut pid).is_err() {
+            let mut stored = [[0; 4]; 3];
+            sys::get(fd.as_fd(), PEER_CREDENTIALS, stored.as_flattened_mut())?;
+            let [id, user, group] = stored.map(u32::from_ne_bytes);
+            let process = raw.survey.container.0.get(&id).map(|process| process.id);
+            return Ok(Self { process, identity: Identity::new(user, group) });
+        }
+
+        Ok(Self {
+            process: raw.survey.container.by_pid(i32::from_ne_bytes(pid)).map(|process| process.id),
+            identity: Identity::read(&socket.sock.follow("sk_peer_cred", "cred")?, raw.survey.spec)?,
+        })
+    }
+
+    fn visit(&self, script: &mut Script) {
+        if let Some(process) = self.process {
+            script.switch_to(process);
+        }
+    }
+}
+
+fn accept(listener: FileId, tables: &mut Tables<'_>) -> Place {
+    let listener = tables.visit(listener);
+    let fd = tables.next_fd();
+    call!(tables.script, accept4(listener, 0, 0, 0)).returning(fd);
+    tables.park(fd)
+}
+
+fn address(unix: &KernelStruct) -> Result<Option<ByteBuf>> {
+    if !unix.is_set("addr")? {
+        return Ok(None);
+    }
+    let address = unix.follow("addr", "unix_address")?;
+    Ok(Some(read_kernel(address.address_of("name")?, address.get::<u8>("len")?.into())?.into()))
+}
+
+/// Returns `None` for an abstract address.
+fn path_of(address: &[u8]) -> Option<&CStr> {
+    CStr::from_bytes_until_nul(address.get(size_of::<libc::sa_family_t>()..)?)
+        .ok()
+        .filter(|path| !path.is_empty())
+}
+
+fn peer(unix: &KernelStruct, raw: &RawFile<'_>) -> Result<Option<FileId>> {
+    const SOCK_DEAD: u64 = 1;
+
+    let peer = unix.follow("peer", "sock")?;
+    if peer.get::<u64>("__sk_common.skc_flags")? & SOCK_DEAD != 0 {
+        return Ok(None);
+    }
+    require(peer.is_set("sk_socket")?, Unsupported::UnixConnection)?;
+    let file = peer.follow("sk_socket", "socket")?.get("file")?;
+    Ok(Some(*raw.survey.ids.get(&file).ok_or(Unsupported::UnixConnection)?))
+}
+
+/// Returns the owner of a socket's file, if binding to `path` again gives the file's only name.
+fn bound_file(path: &CStr, socket: &OwnedFd, raw: &RawFile<'_>) -> Result<Owner> {
+    let name = Path::new(OsStr::from_bytes(path.to_bytes()));
+    let bound = File::from(sys::file(socket.as_fd())?).metadata()?;
+    let view = MountView::of(raw.process.pid)?;
+    let root = File::open(view.root())?;
+
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let found = openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT).and_then(fstat);
+    let is_there = found
+        .is_ok_and(|found| (found.st_dev, found.st_ino, found.st_nlink) == (bound.dev(), bound.ino(), 1));
+    require(name.is_absolute() && is_there, Unsupported::File(name.into()))?;
+    Owner::of(&bound, raw.survey.spec)
+}

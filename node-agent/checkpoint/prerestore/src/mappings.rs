@@ -1,0 +1,341 @@
+//! Memory mappings (mmap(2)).
+//!
+//! Most are part of the layout. A *late* one has a file that is complete only in the freeze, such as one
+//! in a volume. It is part of the state, together with its private pages.
+
+mod diff;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+
+use checkpoint_memory::dirty::{DirtyTracking, read_pages};
+use checkpoint_process::maps::map_files_path;
+use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
+use checkpoint_process::vmas::{self, Vma};
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+pub(crate) use self::diff::{AddressSpace, Change};
+use crate::INIT;
+use crate::error::{Error, Result, Unsupported, require};
+use crate::paths::{Linked, NamedFile, Resolver};
+use crate::script::{SCRATCH_FD, Script, Step, call};
+use crate::x86_64::{SCRATCH, TASK_ADDRESSES};
+
+// The kernel's `VM_*` flags. The lowest three equal `PROT_*`.
+const WRITE: u64 = 1 << 1;
+const PROTECTION: u64 = 0b111;
+const SHARED_WRITABLE: u64 = 1 << 3;
+const MAY_WRITE: u64 = 1 << 5;
+const SHARED: u64 = 1 << 7;
+const GROWS_DOWN: u64 = 1 << 8;
+const MAY_HAVE_GUARDS: u64 = 1 << 11;
+const LOCKED: u64 = 1 << 13;
+const DONT_EXPAND: u64 = 1 << 18;
+const LOCKED_ON_FAULT: u64 = 1 << 19;
+const NO_RESERVE: u64 = 1 << 21;
+
+const SET_BY_MMAP: u64 = PROTECTION | SHARED_WRITABLE | SHARED | GROWS_DOWN | NO_RESERVE;
+
+/// `VM_MAYREAD`, `VM_MAYWRITE`, `VM_MAYEXEC`, `VM_UFFD_WP`, `VM_ACCOUNT` and `VM_SOFTDIRTY`.
+const BOOKKEEPING: u64 = 0b111 << 4 | 1 << 12 | 1 << 20 | 1 << 27;
+
+const MADV_GUARD_INSTALL: i32 = 102;
+const SET_BY_MADVISE: [(u64, i32); 8] = [
+    (1 << 15, libc::MADV_SEQUENTIAL),
+    (1 << 16, libc::MADV_RANDOM),
+    (1 << 17, libc::MADV_DONTFORK),
+    (1 << 25, libc::MADV_WIPEONFORK),
+    (1 << 26, libc::MADV_DONTDUMP),
+    (1 << 29, libc::MADV_HUGEPAGE),
+    (1 << 30, libc::MADV_NOHUGEPAGE),
+    (1 << 31, libc::MADV_MERGEABLE),
+];
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Mapping {
+    pub(crate) span: Span,
+    /// Only those in [`SET_BY_MMAP`].
+    flags: u64,
+    pub(crate) backing: Backing,
+    pub(crate) offset: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Backing {
+    Anonymous,
+    File(Arc<NamedFile>),
+    SharedMemory { inode: u64 },
+    SystemV { id: i32 },
+}
+
+/// All that a process has mapped.
+#[derive(Debug, Default)]
+pub(crate) struct Listing {
+    /// The vDSO and its data.
+    pub(crate) vdso: Vec<Span>,
+    pub(crate) early: Vec<Mapping>,
+    pub(crate) late: Vec<Mapping>,
+    /// Filled in by the scan of the frozen process's pages.
+    pub(crate) guards: Vec<Span>,
+    advice: Vec<(Span, u64)>,
+    /// Why a mapping was left out. In a running process, it may just have gone.
+    problem: Option<Error>,
+}
+
+/// What the layout leaves out of an address space.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct LateMemory {
+    mappings: Vec<Mapping>,
+    pages: Vec<(u64, ByteBuf)>,
+    guards: Vec<Span>,
+    /// The flags that madvise(2) and mlock(2) have set. Some would change what a fork inherits.
+    advice: Vec<(Span, u64)>,
+}
+
+/// The descriptors by which the copy's init holds shared memory, by the original's inode number.
+pub(crate) type SharedFds = BTreeMap<u64, i32>;
+
+impl Listing {
+    pub(crate) fn read(pid: i32, resolver: &Resolver) -> Result<Self> {
+        let mut listing = Self::default();
+        let mut free_from = TASK_ADDRESSES.start;
+        for vma in vmas::list(pid)? {
+            match listing.add(pid, vma, free_from, resolver) {
+                Ok(()) => free_from = vma.end,
+                Err(problem) => listing.problem = Some(problem),
+            }
+        }
+        Ok(listing)
+    }
+
+    /// Fails if a mapping was left out.
+    pub(crate) fn complete(mut self) -> Result<Self> {
+        self.problem.take().map_or(Ok(self), Err)
+    }
+
+    /// Returns the mappings that can have private pages, in ascending order.
+    pub(crate) fn private(&self) -> Vec<&Mapping> {
+        let mut private: Vec<_> =
+            self.early.iter().chain(&self.late).filter(|one| one.is_private()).collect();
+        private.sort_by_key(|mapping| mapping.span);
+        private
+    }
+
+    fn add(&mut self, pid: i32, vma: Vma, free_from: u64, resolver: &Resolver) -> Result<()> {
+        let span = Span { start: vma.start, end: vma.end };
+        let unsupported = || Unsupported::Mapping { address: vma.start, flags: vma.flags };
+        require(free_from <= span.start && span.end <= TASK_ADDRESSES.end, unsupported())?;
+        if is_vdso(&vma) {
+            self.vdso.push(span);
+            return Ok(());
+        }
+
+        let backing = match vma.path {
+            0 => Backing::Anonymous,
+            dentry => match resolver.resolve([0, dentry], || map_files_path(pid, span))? {
+                Linked::Memory(file) => Backing::SharedMemory { inode: file.metadata.ino() },
+                Linked::SystemV { id } => Backing::SystemV { id },
+                other => Backing::File(other.named()?),
+            },
+        };
+
+        // A seal has forbidden writes, and the copy gets its seals after its mappings.
+        require(vma.flags & (SHARED_WRITABLE | MAY_WRITE) != SHARED_WRITABLE, unsupported())?;
+
+        let mut advice = vma.flags & !(SET_BY_MMAP | BOOKKEEPING);
+        if vma.flags & SHARED == 0 && resolver.spec.tracking == DirtyTracking::WriteProtect {
+            // The scan of the pages finds them.
+            advice &= !MAY_HAVE_GUARDS;
+        }
+        if advice != 0 {
+            let known = SET_BY_MADVISE.iter().fold(LOCKED | LOCKED_ON_FAULT, |all, (flag, _)| all | flag);
+            require(advice & !known == 0, unsupported())?;
+            self.advice.push((span, advice | vma.flags & PROTECTION));
+        }
+
+        let offset =
+            if backing == Backing::Anonymous { 0 } else { vma.offset_pages.wrapping_mul(PAGE_BYTES) };
+        let mapping = Mapping { span, flags: vma.flags & SET_BY_MMAP, backing, offset };
+        if mapping.is_late() {
+            self.late.push(mapping)
+        } else {
+            self.early.push(mapping)
+        }
+        Ok(())
+    }
+}
+
+impl Mapping {
+    pub(crate) fn is_private(&self) -> bool {
+        self.flags & SHARED == 0
+    }
+
+    fn is_late(&self) -> bool {
+        match &self.backing {
+            Backing::Anonymous => false,
+            Backing::File(file) => !file.is_in_image || self.flags & SHARED_WRITABLE != 0,
+            // Shrinking the memory would drop private pages behind the source's back.
+            Backing::SharedMemory { .. } => self.is_private(),
+            Backing::SystemV { .. } => true,
+        }
+    }
+
+    fn map(&self, shared: &SharedFds, script: &mut Script) -> Result<()> {
+        let Self { span, flags, offset, .. } = *self;
+        let has = |flag, then| if flags & flag == 0 { 0 } else { then };
+        let access = has(SHARED_WRITABLE, libc::O_RDWR);
+        let mut kind = libc::MAP_FIXED_NOREPLACE
+            | has(GROWS_DOWN, libc::MAP_GROWSDOWN)
+            | has(NO_RESERVE, libc::MAP_NORESERVE);
+        kind |= if self.is_private() { libc::MAP_PRIVATE } else { libc::MAP_SHARED };
+
+        match &self.backing {
+            Backing::Anonymous => kind |= libc::MAP_ANONYMOUS,
+            Backing::File(file) => file.open(access, SCRATCH_FD, script)?,
+            Backing::SharedMemory { inode } => {
+                let fd = shared.get(inode).ok_or(Error::Invalid("shared mapping"))?;
+                script.reopen(INIT, *fd, access).returning(SCRATCH_FD);
+            }
+            Backing::SystemV { id } => {
+                let mode = if access == libc::O_RDWR { 0 } else { libc::SHM_RDONLY };
+                call!(script, shmat(*id, span.start, mode)).returning(span.start);
+                call!(script, mprotect(span.start, span.bytes(), flags & PROTECTION));
+                return Ok(());
+            }
+        }
+
+        call!(script, mmap(span.start, span.bytes(), flags & PROTECTION, kind, SCRATCH_FD, offset))
+            .returning(span.start);
+        if self.backing != Backing::Anonymous {
+            call!(script, close(SCRATCH_FD));
+        }
+        Ok(())
+    }
+}
+
+impl Change {
+    pub(crate) fn apply(&self, shared: &SharedFds, script: &mut Script) -> Result<()> {
+        match self {
+            Self::Unmap(span) => call!(script, munmap(span.start, span.bytes())),
+            Self::Protect(span, protection) => call!(script, mprotect(span.start, span.bytes(), *protection)),
+            Self::Grow(span, end) => call!(script, mremap(span.start, span.bytes(), end - span.start, 0)),
+            Self::Map(mapping) => return mapping.map(shared, script),
+            Self::MoveVdso { from, to } => return move_vdso(from, to, script),
+        };
+        Ok(())
+    }
+}
+
+/// The old and the new place may overlap, so the parts take a detour.
+fn move_vdso(from: &[Span], to: &[Span], script: &mut Script) -> Result<()> {
+    require(
+        from.iter().map(|part| part.bytes()).eq(to.iter().map(|part| part.bytes())),
+        Unsupported::Platform,
+    )?;
+
+    let mut parked = Vec::new();
+    for part in from {
+        let start = parked.last().map_or(SCRATCH.start, |previous: &Span| previous.end);
+        parked.push(Span { start, end: start + part.bytes() });
+    }
+
+    for (old, new) in from.iter().zip(&parked).chain(parked.iter().zip(to)) {
+        call!(
+            script,
+            mremap(old.start, old.bytes(), old.bytes(), libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED, new.start)
+        );
+    }
+    Ok(())
+}
+
+impl LateMemory {
+    /// `present` are the private pages of a frozen process.
+    pub(crate) fn read(pid: i32, listing: &Listing, present: &Ranges) -> Result<Self> {
+        const BYTES_MAX: u64 = 32 << 20;
+
+        let wanted: Ranges = listing.late.iter().flat_map(|mapping| present.within(mapping.span)).collect();
+        require(wanted.bytes() <= BYTES_MAX, Unsupported::Size)?;
+
+        let mut pages = Vec::new();
+        if !wanted.is_empty() {
+            let read = read_pages::<Infallible>(pid, &wanted, &wanted, &mut |batch| {
+                pages.push((batch.address, ByteBuf::from(batch.bytes)));
+                Ok(())
+            });
+            require(read.map_err(io::Error::other)?.unread.is_empty(), Unsupported::Unsettled)?;
+        }
+        Ok(Self {
+            mappings: listing.late.clone(),
+            pages,
+            guards: listing.guards.clone(),
+            advice: listing.advice.clone(),
+        })
+    }
+
+    pub(crate) fn restore(&self, shared: &SharedFds, script: &mut Script) -> Result<()> {
+        validate(self.mappings.iter().map(|mapping| mapping.span))?;
+        validate(self.guards.iter().copied())?;
+        validate(self.advice.iter().map(|(span, _)| *span))?;
+
+        for mapping in &self.mappings {
+            mapping.map(shared, script)?;
+        }
+        for (address, bytes) in &self.pages {
+            require(*address >= TASK_ADDRESSES.start, Error::Invalid("page"))?;
+            script.push(Step::Write { address: *address, bytes: bytes.to_vec() });
+        }
+
+        for span in &self.guards {
+            call!(script, madvise(span.start, span.bytes(), MADV_GUARD_INSTALL));
+        }
+        for &(span, flags) in &self.advice {
+            for (_, advice) in SET_BY_MADVISE.into_iter().filter(|(flag, _)| flags & flag != 0) {
+                call!(script, madvise(span.start, span.bytes(), advice));
+            }
+            if flags & LOCKED != 0 {
+                call!(script, mlock2(span.start, span.bytes(), u32::from(flags & LOCKED_ON_FAULT != 0)));
+                if flags & PROTECTION == 0 {
+                    // The pages are locked, but can't be faulted in.
+                    script.tolerating(libc::ENOMEM);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Among mappings without a file, only the kernel's own can't be expanded.
+pub(crate) fn is_vdso(vma: &Vma) -> bool {
+    vma.path == 0 && vma.flags & DONT_EXPAND != 0
+}
+
+/// Checks that a source's spans are whole pages in ascending order, and clear of the stub.
+pub(crate) fn validate(spans: impl IntoIterator<Item = Span>) -> Result<()> {
+    let mut free_from = TASK_ADDRESSES.start;
+    for Span { start, end } in spans {
+        let is_valid = free_from <= start && start < end && end <= TASK_ADDRESSES.end;
+        require(is_valid && (start | end).is_multiple_of(PAGE_BYTES), Error::Invalid("range of addresses"))?;
+        free_from = end;
+    }
+    Ok(())
+}
+
+/// Checks that the copy has each mapping in one piece, as mremap(2) requires.
+pub(crate) fn verify(pid: i32, mappings: &[Mapping]) -> Result<()> {
+    let found = vmas::list(pid)?;
+    for Mapping { span, flags, .. } in mappings {
+        let is_same = |vma: &Vma| {
+            vma.start <= span.start
+                && span.end <= vma.end
+                && (vma.flags ^ flags) & SET_BY_MMAP & !NO_RESERVE == 0
+        };
+        if !found.get(found.partition_point(|vma| vma.end <= span.start)).is_some_and(is_same) {
+            return Err(Error::Differs(format!("the mapping at {:#x}", span.start)));
+        }
+    }
+    Ok(())
+}

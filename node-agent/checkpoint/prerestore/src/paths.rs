@@ -1,0 +1,245 @@
+//! Files that are found again by their path.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ffi::{CStr, CString, OsStr};
+use std::fs::{self, Metadata};
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Component, Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use checkpoint_memory::dirty::maps::is_shared_memory;
+use rustix::fs::{Mode, OFlags, ResolveFlags, fstat, openat2};
+use serde::{Deserialize, Serialize};
+
+use crate::budget::Budget;
+use crate::container::SourceSpec;
+use crate::error::{Error, Result, Unsupported, require};
+use crate::script::{Script, call};
+
+const DELETED: &[u8] = b" (deleted)";
+
+/// The minor numbers of `null`, `zero`, `full`, `random` and `urandom`.
+const STATELESS_DEVICES: [u32; 5] = [3, 5, 7, 8, 9];
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NamedFile {
+    pub(crate) path: CString,
+    /// Set if the file must have the same number on the target.
+    pub(crate) inode: Option<u64>,
+    /// Whether the file is an unchanged part of the image, and so on the target from the start.
+    pub(crate) is_in_image: bool,
+}
+
+/// What a link in `/proc` leads to.
+#[derive(Debug, Clone)]
+pub(crate) enum Linked {
+    Named(Arc<NamedFile>),
+    /// A memfd, or anonymous shared memory.
+    Memory(Arc<MemoryFile>),
+    SystemV {
+        id: i32,
+    },
+    Other(PathBuf),
+}
+
+#[derive(Debug)]
+pub(crate) struct MemoryFile {
+    pub(crate) link: PathBuf,
+    pub(crate) name: CString,
+    pub(crate) metadata: Metadata,
+}
+
+/// Follows links in `/proc` for one scan. Processes mostly use the same files.
+pub(crate) struct Resolver {
+    pub(crate) spec: Arc<SourceSpec>,
+    pub(crate) budget: Budget,
+    known: Mutex<HashMap<[u64; 2], Linked>>,
+}
+
+impl Resolver {
+    pub(crate) fn new(spec: &Arc<SourceSpec>) -> Self {
+        Self { spec: spec.clone(), budget: Budget::default(), known: Mutex::default() }
+    }
+
+    /// Links with the same `key`, the kernel's mount and dentry, are followed once.
+    pub(crate) fn resolve(&self, key: [u64; 2], link: impl FnOnce() -> PathBuf) -> io::Result<Linked> {
+        let mut known = self.known();
+        if let Some(linked) = known.get(&key) {
+            return Ok(linked.clone());
+        }
+
+        let linked = self.follow(link())?;
+        known.insert(key, linked.clone());
+        Ok(linked)
+    }
+
+    /// Returns the shared memory that has been found, by inode number.
+    pub(crate) fn memory_files(&self) -> BTreeMap<u64, Arc<MemoryFile>> {
+        let mut files = BTreeMap::new();
+        for linked in self.known().values() {
+            if let Linked::Memory(file) = linked {
+                files.insert(file.metadata.ino(), file.clone());
+            }
+        }
+        files
+    }
+
+    /// Returns the files that have been found, and that the target gets from the source.
+    pub(crate) fn transferred_files(&self) -> Vec<Arc<NamedFile>> {
+        let files = self.known().values().flat_map(|linked| linked.clone().named()).collect::<Vec<_>>();
+        files.into_iter().filter(|file| !file.is_in_image).collect()
+    }
+
+    fn known(&self) -> MutexGuard<'_, HashMap<[u64; 2], Linked>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn follow(&self, link: PathBuf) -> io::Result<Linked> {
+        let path = fs::read_link(&link)?;
+        if !is_allowed(&path) {
+            return Ok(Linked::Other(path));
+        }
+
+        let metadata = fs::metadata(&link)?;
+        let is_memory = is_shared_memory(metadata.dev());
+        Ok(match path.as_os_str().as_bytes().strip_suffix(DELETED) {
+            Some(name) if is_memory && name.starts_with(b"/SYSV") => {
+                Linked::SystemV { id: metadata.ino().try_into().map_err(io::Error::other)? }
+            }
+            Some(name) if is_memory => {
+                let name = CString::new(name.strip_prefix(b"/memfd:").unwrap_or(name))?;
+                Linked::Memory(Arc::new(MemoryFile { link, name, metadata }))
+            }
+            None if can_reopen(&metadata) => {
+                let is_stable = self.spec.container.stable_devices.contains(&metadata.dev());
+                Linked::Named(Arc::new(NamedFile {
+                    path: CString::new(path.as_os_str().as_bytes())?,
+                    inode: is_stable.then_some(metadata.ino()),
+                    is_in_image: self.is_in_image(&path),
+                }))
+            }
+            _ => Linked::Other(path),
+        })
+    }
+
+    fn is_in_image(&self, path: &Path) -> bool {
+        let upper = self.spec.upper_dir.join(path.strip_prefix("/").unwrap_or(path));
+        !self.spec.container.mounts.iter().any(|mount| path.starts_with(mount))
+            && upper.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound)
+    }
+}
+
+impl Linked {
+    pub(crate) fn named(self) -> Result<Arc<NamedFile>> {
+        match self {
+            Self::Named(file) => Ok(file),
+            other => Err(other.unsupported().into()),
+        }
+    }
+
+    pub(crate) fn unsupported(self) -> Unsupported {
+        match self {
+            Self::Named(file) => Unsupported::File(file.path().into()),
+            Self::Memory(file) => Unsupported::File(format!("memfd:{}", file.name.to_string_lossy()).into()),
+            Self::SystemV { .. } => Unsupported::Ipc,
+            Self::Other(path) => Unsupported::File(path),
+        }
+    }
+}
+
+impl NamedFile {
+    pub(crate) fn path(&self) -> &Path {
+        Path::new(OsStr::from_bytes(self.path.as_bytes()))
+    }
+
+    /// Opens the file, which the caller knows to become `fd`.
+    pub(crate) fn open(&self, flags: i32, fd: i32, script: &mut Script) -> Result<()> {
+        require(is_allowed(self.path()), Error::Invalid("path"))?;
+
+        // A FIFO in the file's place must not block the copy.
+        let flags = if flags & libc::O_PATH == 0 { flags | libc::O_NONBLOCK | libc::O_NOCTTY } else { flags };
+        let open_how = [flags.unsigned_abs().into(), 0, libc::RESOLVE_NO_SYMLINKS];
+        call!(script, openat2(libc::AT_FDCWD, &*self.path, open_how, size_of_val(&open_how))).returning(fd);
+        Ok(())
+    }
+}
+
+/// Checks that the paths lead to the same inodes in the root of the copy's `init`.
+pub(crate) fn verify(init: i32, files: &[Arc<NamedFile>]) -> Result<()> {
+    let root = fs::File::open(format!("/proc/{init}/root"))?;
+    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
+
+    for file in files {
+        let Some(inode) = file.inode else { continue };
+        let found = openat2(&root, &*file.path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve);
+        if !found.and_then(fstat).is_ok_and(|found| found.st_ino == inode) {
+            return Err(Error::Differs(format!("the inode of {:?}", file.path)));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a path in the root of a thread leads to a socket, or to nothing.
+pub(crate) fn expect_socket(tid: i32, path: &CStr) -> Result<()> {
+    let root = fs::File::open(format!("/proc/{tid}/root"))?;
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+
+    // The directory must exist, since `/proc/self` leads nowhere for the agent.
+    let path = Path::new(OsStr::from_bytes(path.to_bytes()));
+    let (true, Some(dir), Some(name)) = (path.is_absolute(), path.parent(), path.file_name()) else {
+        return Err(Error::Invalid("socket path"));
+    };
+    let dir = openat2(root, dir, flags - OFlags::NOFOLLOW, Mode::empty(), resolve)?;
+
+    match openat2(dir, name, flags, Mode::empty(), resolve).and_then(fstat) {
+        Err(rustix::io::Errno::NOENT) => Ok(()),
+        found => require(found?.st_mode & libc::S_IFMT == libc::S_IFSOCK, Error::Invalid("socket path")),
+    }
+}
+
+/// The files of `/proc` remember the capabilities that they were opened with, and the copy has all.
+pub(crate) fn is_allowed(path: &Path) -> bool {
+    path.is_absolute()
+        && path.as_os_str().len() < libc::PATH_MAX as usize
+        && !path.components().any(|part| part == Component::ParentDir)
+        && !path.starts_with("/proc")
+        && !path.starts_with("/dev/mqueue")
+}
+
+fn can_reopen(file: &Metadata) -> bool {
+    let is_stateless = libc::major(file.rdev()) == 1 && STATELESS_DEVICES.contains(&libc::minor(file.rdev()));
+    file.is_file() || file.is_dir() || (file.file_type().is_char_device() && is_stateless)
+}
+
+impl MemoryFile {
+    /// Nothing keeps the file open, or it would stay in the task's memory after the task has closed it.
+    pub(crate) fn open(&self) -> io::Result<fs::File> {
+        checkpoint_memory::dirty::open_unnamed(&self.link, [self.metadata.dev(), self.metadata.ino()])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn source_cannot_name_any_path() {
+        assert!(is_allowed(Path::new("/usr/lib/libc.so")));
+        for path in ["lib", "/a/../b", "//proc/1/mem", &"/a".repeat(3000)] {
+            assert!(!is_allowed(Path::new(path)), "{path}");
+        }
+    }
+
+    #[test]
+    fn socket_replaces_no_other_file() {
+        let own = std::process::id().cast_signed();
+
+        assert!(expect_socket(own, c"/etc/missing").is_ok());
+        for path in [c"/etc/passwd", c"missing", c"/proc/self/root/etc/missing"] {
+            assert!(expect_socket(own, path).is_err(), "{path:?}");
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! What the threads of a process share, besides memory and open files; and zombies.
+
+use std::ffi::CString;
+use std::sync::Arc;
+
+use checkpoint_process::kernel::KernelStruct;
+use serde::{Deserialize, Serialize};
+
+use crate::container::{Process, SourceSpec, words};
+use crate::credentials::Credentials;
+use crate::error::{Result, Unsupported, require};
+use crate::paths::{NamedFile, Resolver};
+use crate::script::{Argument, SCRATCH_FD, Script, Step, call};
+use crate::signals::{Handlers, Pending};
+use crate::timers::{Clocks, IntervalTimer};
+use crate::tree::{self, Node};
+use crate::{Id, threads};
+
+/// The first members of `struct prctl_mm_map`, which `mm_struct` has too.
+const LANDMARKS: [&str; 11] = [
+    "start_code",
+    "end_code",
+    "start_data",
+    "end_data",
+    "start_brk",
+    "brk",
+    "start_stack",
+    "arg_start",
+    "arg_end",
+    "env_start",
+    "env_end",
+];
+
+/// The bits of `membarrier_state`, and the commands that register for them (membarrier(2)).
+const BARRIERS: [(u32, u32); 4] = [(1 << 0, 1 << 4), (1 << 2, 1 << 2), (1 << 4, 1 << 6), (1 << 6, 1 << 8)];
+
+/// `MMF_DISABLE_THP`, and the default of `coredump_filter` (core(5)).
+const HUGE_PAGES_DISABLED: u64 = 1 << 24;
+const DEFAULT_COREDUMP_FILTER: u64 = 0x33;
+
+/// The soft and the hard limit of each resource (getrlimit(2)).
+pub(crate) type Limits = [[u64; 2]; 16];
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Settings {
+    program: Program,
+    root: Arc<NamedFile>,
+    working_dir: Arc<NamedFile>,
+    umask: u32,
+    limits: Limits,
+    oom_score_adjustment: i16,
+    is_subreaper: bool,
+    handlers: Handlers,
+    timer: Option<IntervalTimer>,
+    pending: Pending,
+}
+
+/// What the kernel knows of an address space besides its mappings.
+#[derive(Debug, Serialize, Deserialize)]
+struct Program {
+    executable: Arc<NamedFile>,
+    landmarks: [u64; LANDMARKS.len()],
+    auxiliary_vector: Vec<[u64; 2]>,
+    barriers: u32,
+    coredump_filter: u64,
+    disables_huge_pages: bool,
+    is_dumpable: bool,
+}
+
+/// A child that its parent has yet to wait for.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Zombie {
+    pub(crate) id: Id,
+    pub(crate) node: Node,
+    name: CString,
+    credentials: Credentials,
+    status: i32,
+}
+
+impl Settings {
+    pub(crate) fn read(process: &Process, resolver: &Resolver, host: Clocks) -> Result<Self> {
+        /// `SIGNAL_STOP_STOPPED` and `SIGNAL_GROUP_EXIT`.
+        const STOPPED_OR_EXITING: u32 = 0b101;
+
+        let shared = &process.shared;
+        require(shared.get::<u32>("flags")? & STOPPED_OR_EXITING == 0, Unsupported::Unsettled)?;
+        require(!shared.is_set("tty")?, Unsupported::Terminal)?;
+        require(process.task().get::<i32>("exit_signal")? == libc::SIGCHLD, Unsupported::CloneFlags)?;
+
+        let fs = process.task().follow("fs", "fs_struct")?;
+        let limits = words(shared.bytes("rlim")?);
+        Ok(Self {
+            program: Program::read(process, resolver)?,
+            root: resolver
+                .resolve([fs.get("root.mnt")?, fs.get("root.dentry")?], || process.proc_path("root"))?
+                .named()?,
+            working_dir: resolver
+                .resolve([fs.get("pwd.mnt")?, fs.get("pwd.dentry")?], || process.proc_path("cwd"))?
+                .named()?,
+            umask: fs.get("umask")?,
+            limits: std::array::from_fn(|resource| limits.as_chunks().0[resource]),
+            oom_score_adjustment: shared.get::<u16>("oom_score_adj")?.cast_signed(),
+            is_subreaper: shared.is_set("is_child_subreaper")?,
+            handlers: Handlers::read(process)?,
+            timer: IntervalTimer::read(shared, host)?,
+            pending: Pending::read(&process.task().follow("signal", "signal_struct")?, "shared_pending")?,
+        })
+    }
+
+    /// The first part, which needs [`SCRATCH_FD`].
+    pub(crate) fn restore_before_files(&self, script: &mut Script) -> Result<()> {
+        self.program.restore(script)?;
+
+        // The lowest score that a container may have depends on its node's size.
+        let score = self.oom_score_adjustment.to_string();
+        call!(script, open(c"/proc/self/oom_score_adj", libc::O_WRONLY)).returning(SCRATCH_FD);
+        call!(script, write(SCRATCH_FD, score.as_bytes(), score.len())).tolerating(libc::EACCES);
+        call!(script, close(SCRATCH_FD));
+
+        self.working_dir.open(libc::O_PATH, SCRATCH_FD, script)?;
+        call!(script, fchdir(SCRATCH_FD));
+        call!(script, close(SCRATCH_FD));
+        Ok(())
+    }
+
+    /// The second part, after which no file can be opened. No limit exceeds those that the process `has`.
+    pub(crate) fn restore_after_files(&self, has: &Limits, script: &mut Script) -> Result<()> {
+        if &*self.root.path != c"/" {
+            call!(script, chroot(&*self.root.path));
+        }
+        call!(script, umask(self.umask));
+        if self.is_subreaper {
+            call!(script, prctl(libc::PR_SET_CHILD_SUBREAPER, 1));
+        }
+
+        self.handlers.restore(script);
+        self.pending.restore(script.thread(), None, script)?;
+        if let Some(timer) = &self.timer {
+            timer.restore(script);
+        }
+
+        for (resource, (wanted, has)) in self.limits.iter().zip(has).enumerate() {
+            if wanted != has {
+                call!(script, setrlimit(resource, wanted.map(|limit| limit.min(has[1]))));
+            }
+        }
+        Ok(())
+    }
+
+    /// The third part, which any thread's new credentials would undo.
+    pub(crate) fn restore_after_threads(&self, script: &mut Script) {
+        call!(script, prctl(libc::PR_SET_DUMPABLE, u32::from(self.program.is_dumpable)));
+    }
+}
+
+impl Program {
+    fn read(process: &Process, resolver: &Resolver) -> Result<Self> {
+        let task = process.task();
+        let mm = task.follow("mm", "mm_struct")?;
+        let file = mm.follow("exe_file", "file")?;
+
+        let mut landmarks = [0; LANDMARKS.len()];
+        for (address, name) in landmarks.iter_mut().zip(LANDMARKS) {
+            *address = mm.get(name)?;
+        }
+
+        let saved = words(mm.bytes("saved_auxv")?);
+        let auxiliary_vector: Vec<[u64; 2]> =
+            saved.as_chunks().0.iter().copied().take_while(|[key, _]| *key != libc::AT_NULL).collect();
+        let has_original_vdso = auxiliary_vector.contains(&[libc::AT_SYSINFO_EHDR, mm.get("context.vdso")?]);
+        require(has_original_vdso && !mm.is_set("def_flags")?, Unsupported::AddressSpace)?;
+
+        let flags: u64 = mm.get("flags")?;
+        Ok(Self {
+            executable: resolver
+                .resolve([file.get("f_path.mnt")?, file.get("f_path.dentry")?], || process.proc_path("exe"))?
+                .named()?,
+            landmarks,
+            auxiliary_vector,
+            barriers: mm.get("membarrier_state")?,
+            coredump_filter: flags >> 2 & 0x1ff,
+            disables_huge_pages: flags & HUGE_PAGES_DISABLED != 0,
+            is_dumpable: is_dumpable(task, flags)?,
+        })
+    }
+
+    fn restore(&self, script: &mut Script) -> Result<()> {
+        let entries = self.auxiliary_vector.iter().chain(&[[libc::AT_NULL; 2]]);
+        let pointee: Vec<u8> = entries.flatten().flat_map(|word| word.to_ne_bytes()).collect();
+        let size_and_fd = pointee.len() as u64 | u64::from(SCRATCH_FD.unsigned_abs()) << 32;
+        let words = [&self.landmarks[..], &[0, size_and_fd]].concat();
+        let bytes = size_of_val(&words[..]);
+        let map = Argument::Nested { words, pointer: LANDMARKS.len(), pointee };
+
+        self.executable.open(libc::O_RDONLY, SCRATCH_FD, script)?;
+        call!(script, prctl(libc::PR_SET_MM, libc::PR_SET_MM_MAP, map, bytes));
+        call!(script, close(SCRATCH_FD));
+
+        call!(script, prctl(libc::PR_SET_THP_DISABLE, u32::from(self.disables_huge_pages)));
+        for (bit, command) in BARRIERS {
+            if self.barriers & bit != 0 {
+                call!(script, membarrier(command));
+            }
+        }
+        if self.coredump_filter != DEFAULT_COREDUMP_FILTER {
+            script.write_file(c"/proc/self/coredump_filter", &self.coredump_filter.to_string());
+        }
+        Ok(())
+    }
+}
+
+fn is_dumpable(task: &KernelStruct, mm_flags: u64) -> Result<bool> {
+    let mode = if task.has("exec_state") {
+        task.follow("exec_state", "task_exec_state")?.get("dumpable")?
+    } else {
+        mm_flags & 0b11
+    };
+    Ok(mode == 1)
+}
+
+impl Zombie {
+    pub(crate) fn read(process: &Process, spec: &SourceSpec) -> Result<Self> {
+        const SIGNAL_GROUP_EXIT: u32 = 4;
+
+        let task = process.task();
+        require(task.is_set("exit_state")? && process.threads.len() == 1, Unsupported::Unsettled)?;
+        require(task.get::<i32>("exit_signal")? == libc::SIGCHLD, Unsupported::CloneFlags)?;
+
+        let has_group_code = process.shared.get::<u32>("flags")? & SIGNAL_GROUP_EXIT != 0;
+        let status =
+            if has_group_code { process.shared.get("group_exit_code")? } else { task.get("exit_code")? };
+        let signal = libc::WTERMSIG(status);
+        let is_quiet =
+            [0, libc::SIGHUP, libc::SIGINT, libc::SIGKILL, libc::SIGPIPE, libc::SIGTERM].contains(&signal);
+        require(is_quiet, Unsupported::Signal(signal))?;
+
+        Ok(Self {
+            id: process.id,
+            node: Node::of(process),
+            name: threads::name(task)?,
+            credentials: Credentials::read(&task.follow("real_cred", "cred")?, spec)?,
+            status,
+        })
+    }
+
+    /// Ends a process that [`tree::fork`] has created before its parent got any signal handler.
+    pub(crate) fn exit(&self, script: &mut Script) {
+        script.switch_to(self.id);
+        call!(script, prctl(libc::PR_SET_NAME, &*self.name));
+        self.credentials.restore_ids(script);
+
+        if libc::WIFEXITED(self.status) {
+            return tree::exit(self.id, libc::WEXITSTATUS(self.status), script);
+        }
+        call!(script, prctl(libc::PR_SET_DUMPABLE, 0));
+        call!(script, rt_sigprocmask(libc::SIG_SETMASK, [0_u64], 0, size_of::<u64>()));
+        call!(script, kill(self.id, libc::WTERMSIG(self.status)));
+        script.push(Step::Exited);
+    }
+}

@@ -1,0 +1,192 @@
+//! What the copy has to do, as data. Planning a script touches nothing; the target's tracer runs it.
+
+use std::ffi::{CStr, CString};
+use std::fmt;
+
+use syscalls::Sysno;
+
+use crate::Id;
+use crate::budget::STEPS_MAX;
+use crate::x86_64::Registers;
+
+/// Free in every process until its files are restored, and so the result of each call that opens one.
+pub(crate) const SCRATCH_FD: i32 = 0;
+
+/// The most data that one call should carry. A TCP socket in repair mode takes little more.
+pub(crate) const CHUNK_BYTES: usize = 32 << 10;
+
+/// Appends a system call to a script: `call!(script, dup3(from, to, 0))`.
+macro_rules! call {
+    ($script:expr, $name:ident($($argument:expr),*)) => {
+        $script.call(syscalls::Sysno::$name, vec![$($argument.into()),*])
+    };
+}
+pub(crate) use call;
+
+/// Steps in order, each with the thread that it is for.
+#[derive(Debug, Default)]
+pub(crate) struct Script {
+    thread: Id,
+    pub(crate) steps: Vec<(Id, Step)>,
+}
+
+#[derive(Debug)]
+pub(crate) enum Step {
+    Call(Call),
+    /// The preceding calls create this thread or process.
+    Spawned(Id),
+    /// The preceding calls end the thread.
+    Exited,
+    /// Gives the thread the registers that it resumes with. It can make no more calls.
+    SetRegisters(Box<Registers>),
+    Write {
+        address: u64,
+        bytes: Vec<u8>,
+    },
+
+    /// Keeps a source from replacing any other file by a socket.
+    ExpectSocket(CString),
+    // These need the tracer's privileges on the host.
+    ResizeBuffers {
+        fd: i32,
+        send_bytes: u32,
+        receive_bytes: u32,
+    },
+    ChooseSegmentId(i32),
+}
+
+#[derive(Debug)]
+pub(crate) struct Call {
+    pub(crate) number: Sysno,
+    pub(crate) arguments: Vec<Argument>,
+    /// The expected result. If it is negative, any success will do too.
+    pub(crate) result: i64,
+}
+
+#[derive(Debug)]
+pub(crate) enum Argument {
+    Number(u64),
+    /// Passed as a pointer.
+    Bytes(Vec<u8>),
+    /// A pointer to a struct, whose word number `pointer` points to `pointee`.
+    Nested {
+        words: Vec<u64>,
+        pointer: usize,
+        pointee: Vec<u8>,
+    },
+}
+
+impl Script {
+    /// Chooses the thread for the following steps.
+    pub(crate) fn switch_to(&mut self, thread: Id) {
+        self.thread = thread;
+    }
+
+    pub(crate) fn thread(&self) -> Id {
+        self.thread
+    }
+
+    pub(crate) fn push(&mut self, step: Step) {
+        if !self.is_truncated() {
+            self.steps.push((self.thread, step));
+        }
+    }
+
+    pub(crate) fn is_truncated(&self) -> bool {
+        self.steps.len() == STEPS_MAX
+    }
+
+    pub(crate) fn call(&mut self, number: Sysno, arguments: Vec<Argument>) -> &mut Self {
+        self.push(Step::Call(Call { number, arguments, result: i64::MIN }));
+        self
+    }
+
+    /// Makes the script fail if the last call has another result.
+    pub(crate) fn returning(&mut self, result: impl TryInto<i64>) {
+        if let Some((_, Step::Call(call))) = self.steps.last_mut() {
+            call.result = result.try_into().unwrap_or(i64::MAX);
+        }
+    }
+
+    /// Lets the last call fail with this error.
+    pub(crate) fn tolerating(&mut self, error: i32) {
+        self.returning(-error);
+    }
+
+    /// Writes a setting to a file in `/proc`.
+    pub(crate) fn write_file(&mut self, path: &CStr, text: &str) {
+        call!(self, open(path, libc::O_WRONLY)).returning(SCRATCH_FD);
+        call!(self, write(SCRATCH_FD, text.as_bytes(), text.len())).returning(text.len());
+        call!(self, close(SCRATCH_FD));
+    }
+
+    /// Opens a process's descriptor again, which gives a new open file description.
+    pub(crate) fn reopen(&mut self, process: Id, fd: i32, flags: i32) -> &mut Self {
+        call!(self, open(format!("/proc/{process}/fd/{fd}\0").as_bytes(), flags))
+    }
+}
+
+/// Omits buffers, which may hold the task's secrets.
+impl fmt::Display for Call {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let show = |argument: &Argument| match argument {
+            Argument::Number(number) => format!("{number:#x}"),
+            Argument::Bytes(path) if self.number == Sysno::openat2 && path.starts_with(b"/") => {
+                path[..path.len() - 1].escape_ascii().to_string()
+            }
+            Argument::Bytes(_) | Argument::Nested { .. } => "..".to_owned(),
+        };
+        let arguments: Vec<_> = self.arguments.iter().map(show).collect();
+        write!(f, "{}({})", self.number, arguments.join(", "))
+    }
+}
+
+impl From<u64> for Argument {
+    fn from(number: u64) -> Self {
+        Self::Number(number)
+    }
+}
+
+impl From<u32> for Argument {
+    fn from(number: u32) -> Self {
+        Self::Number(number.into())
+    }
+}
+
+impl From<i32> for Argument {
+    fn from(number: i32) -> Self {
+        Self::Number(i64::from(number).cast_unsigned())
+    }
+}
+
+impl From<usize> for Argument {
+    fn from(number: usize) -> Self {
+        Self::Number(number as u64)
+    }
+}
+
+impl From<&[u8]> for Argument {
+    fn from(bytes: &[u8]) -> Self {
+        Self::Bytes(bytes.to_vec())
+    }
+}
+
+impl From<&CStr> for Argument {
+    fn from(text: &CStr) -> Self {
+        text.to_bytes_with_nul().into()
+    }
+}
+
+/// A struct of 64-bit fields.
+impl<const N: usize> From<[u64; N]> for Argument {
+    fn from(fields: [u64; N]) -> Self {
+        fields.map(u64::to_ne_bytes).as_flattened().into()
+    }
+}
+
+/// A struct of 32-bit fields.
+impl<const N: usize> From<[u32; N]> for Argument {
+    fn from(fields: [u32; N]) -> Self {
+        fields.map(u32::to_ne_bytes).as_flattened().into()
+    }
+}

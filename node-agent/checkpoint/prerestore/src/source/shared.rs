@@ -1,0 +1,201 @@
+//! Shared memory. The kernel doesn't track who writes it, so each scan compares all of it with the
+//! checksums of the copy.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::mem::take;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use checkpoint_memory::dirty::{
+    FileChecksums, FilePages, PageReadError, page_checksum, read_file_pages, zero_page_checksum,
+};
+use checkpoint_memory::pages::FIRST_MEMFD_NUMBER;
+use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Ranges};
+use checkpoint_process::sys::mapped::MappedFile;
+
+use super::Sink;
+use crate::error::Result;
+use crate::paths::{MemoryFile, Resolver};
+use crate::shared_memory::SharedLayout;
+use crate::update::Update;
+
+/// A larger file is read without a mapping, so that sparse files can't use up the agent's address space.
+const MAPPED_PAGES_MAX: usize = (256 << 30) / PAGE;
+
+#[derive(Default)]
+pub(super) struct SharedFiles {
+    /// By inode number.
+    files: BTreeMap<u64, SharedFile>,
+    count: u32,
+    pub(super) compare_time: Duration,
+}
+
+struct SharedFile {
+    number: u32,
+    /// `None` if the last scan hasn't found it. The copy keeps it until no mapping refers to it.
+    original: Option<Arc<MemoryFile>>,
+    /// The layout that the copy has.
+    sent: Option<SharedLayout>,
+    checksums: FileChecksums,
+    present: Ranges,
+    unsent: Ranges,
+    /// The pages that the copy may have, and that `checksums` already counts as holes.
+    stale: Ranges,
+    /// Kept from the freeze, which unmapping would lengthen.
+    mapped: Option<MappedFile>,
+}
+
+impl SharedFiles {
+    pub(super) fn find(&mut self, resolver: &Resolver) {
+        let mut found = resolver.memory_files();
+        for (inode, file) in &mut self.files {
+            file.original = found.remove(inode);
+        }
+        for (inode, original) in found {
+            self.files.insert(inode, SharedFile::new(FIRST_MEMFD_NUMBER + self.count, original));
+            self.count += 1;
+        }
+    }
+
+    pub(super) fn has(&self, inode: u64) -> bool {
+        self.files.get(&inode).is_some_and(|file| file.original.is_some())
+    }
+
+    pub(super) fn compare_running(&mut self) {
+        let started = Instant::now();
+        for file in self.files.values_mut() {
+            let _unmapped_meanwhile = file.compare(false);
+        }
+        self.compare_time = started.elapsed();
+    }
+
+    pub(super) fn compare_frozen(&mut self) -> io::Result<()> {
+        self.files.values_mut().try_for_each(|file| file.compare(true))
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.files.values().map(|file| file.present.bytes()).sum()
+    }
+
+    pub(super) fn unsent_bytes(&self) -> u64 {
+        self.files.values().map(|file| file.unsent.bytes()).sum()
+    }
+
+    pub(super) fn send_layouts(&mut self, sink: &mut dyn Sink) -> Result<()> {
+        for (&inode, file) in &mut self.files {
+            let Some(original) = &file.original else { continue };
+            let layout = SharedLayout {
+                number: file.number,
+                inode,
+                name: original.name.clone(),
+                size_bytes: original.metadata.len().next_multiple_of(PAGE_BYTES),
+            };
+            if file.sent.as_ref() == Some(&layout) {
+                continue;
+            }
+
+            sink.update(&Update::Shared(layout.clone()))?;
+            file.sent = Some(layout);
+        }
+        Ok(())
+    }
+
+    /// Removes the files that are gone, and that the copy no longer maps.
+    pub(super) fn send_removals(
+        &mut self,
+        is_mapped: impl Fn(u64) -> bool,
+        sink: &mut dyn Sink,
+    ) -> Result<()> {
+        for (_, file) in
+            self.files.extract_if(.., |inode, file| file.original.is_none() && !is_mapped(*inode))
+        {
+            if file.sent.is_some() {
+                sink.update(&Update::RemoveShared { number: file.number })?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn send_pages(&mut self, sink: &mut dyn Sink) -> Result<()> {
+        self.files.values_mut().try_for_each(|file| file.send_pages(sink))
+    }
+}
+
+impl SharedFile {
+    fn new(number: u32, original: Arc<MemoryFile>) -> Self {
+        Self {
+            number,
+            original: Some(original),
+            sent: None,
+            checksums: FileChecksums::default(),
+            present: Ranges::new(),
+            unsent: Ranges::new(),
+            stale: Ranges::new(),
+            mapped: None,
+        }
+    }
+
+    fn compare(&mut self, is_frozen: bool) -> io::Result<()> {
+        self.unsent = Ranges::new();
+        let Some(original) = &self.original else { return Ok(()) };
+        let size_bytes = original.metadata.len();
+        let pages = usize::try_from(size_bytes.div_ceil(PAGE_BYTES)).map_err(io::Error::other)?;
+
+        let compared = original.open().and_then(|file| {
+            // A running task could punch a hole, which reading it through a mapping would fill.
+            let can_map = is_frozen && pages <= MAPPED_PAGES_MAX;
+            self.mapped = if can_map { MappedFile::new(file.as_fd(), pages).ok() } else { None };
+            self.checksums.compare(&file, pages, self.mapped.as_ref())
+        });
+
+        let had = take(&mut self.present);
+        let FilePages { present, written } = match compared {
+            Ok(pages) => pages,
+            Err(error) => {
+                self.checksums = FileChecksums::default();
+                self.stale = self.stale.union(&had);
+                return Err(error);
+            }
+        };
+        self.stale = self.stale.union(&had.subtract(&present));
+        self.present = present;
+        self.unsent = written;
+        Ok(())
+    }
+
+    fn send_pages(&mut self, sink: &mut dyn Sink) -> Result<()> {
+        let Some(Ok(file)) = self.original.as_deref().map(MemoryFile::open) else { return Ok(()) };
+        self.discard(sink)?;
+
+        while let Some(part) = self.unsent.split_off_first(sink.allowance()) {
+            let outcome = read_file_pages(&file, &part, &mut |batch| {
+                for (offset, page) in batch.pages() {
+                    self.checksums.record(offset, page_checksum(page));
+                }
+                sink.pages(self.number, batch)
+            });
+            self.stale = match outcome {
+                Ok(outcome) => outcome.zero,
+                Err(PageReadError::Sink(error)) => return Err(error),
+                Err(PageReadError::Memfd(cause) | PageReadError::Process { cause, .. }) => {
+                    return Err(cause.into());
+                }
+            };
+
+            for offset in self.stale.iter().flat_map(|span| (span.start..span.end).step_by(PAGE)) {
+                self.checksums.record(offset, zero_page_checksum());
+            }
+            self.discard(sink)?;
+        }
+        Ok(())
+    }
+
+    fn discard(&mut self, sink: &mut dyn Sink) -> Result<()> {
+        for update in Update::discards(self.number, &take(&mut self.stale)) {
+            sink.update(&update)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,128 @@
+//! Stops a container where each thread is between two system calls, and reads its registers.
+//!
+//! The freezer alone would leave some in the middle of a call. So ptrace(2) stops them first, and the
+//! freezer takes over from there. Nothing is changed that would harm a thread if the tracer died.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::panic::resume_unwind;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use checkpoint_memory::dirty::process::sharing_address_space;
+use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer};
+use checkpoint_process::kernel::KernelThread;
+use checkpoint_process::sys::ptrace::{self, ResumeMode, StopReason, TraceEvent};
+use nix::fcntl::Flock;
+
+use crate::error::{Result, Unsupported, require};
+use crate::x86_64::Registers;
+
+const POLL_INTERVAL: Duration = Duration::from_micros(30);
+
+/// The threads of a frozen container, by their IDs on the host.
+pub struct StoppedThreads {
+    registers: BTreeMap<i32, Registers>,
+    /// `None` if an `exec` command is about to enter the container.
+    exec_lock: Option<Flock<File>>,
+}
+
+#[derive(Default)]
+struct Stopper {
+    interrupted: BTreeSet<i32>,
+    stopped: BTreeMap<i32, Registers>,
+}
+
+impl StoppedThreads {
+    /// After an error, the container may be frozen or running.
+    pub fn freeze(freezer: &Freezer) -> Result<Self> {
+        let exec_lock = freezer.block_exec().ok();
+        // The kernel releases all tracees when their tracer's thread exits.
+        let stopped = thread::scope(|scope| scope.spawn(|| Stopper::default().run(freezer)).join());
+        Ok(Self { registers: stopped.unwrap_or_else(|panic| resume_unwind(panic))?, exec_lock })
+    }
+
+    pub(super) fn registers(&self, tid: i32) -> Result<Registers> {
+        Ok(self.registers.get(&tid).ok_or(Unsupported::Unsettled)?.clone())
+    }
+
+    pub(super) fn ensure_count(&self, threads: usize) -> Result<()> {
+        require(self.exec_lock.is_some() && self.registers.len() == threads, Unsupported::Unsettled)
+    }
+}
+
+impl Stopper {
+    fn run(mut self, freezer: &Freezer) -> Result<BTreeMap<i32, Registers>> {
+        let deadline = Instant::now() + FREEZE_TIMEOUT;
+
+        // A thread may create another until it has stopped.
+        while self.interrupt_running(freezer)? {
+            loop {
+                if Instant::now() > deadline {
+                    return Err(io::Error::new(ErrorKind::TimedOut, "a thread didn't stop in time").into());
+                }
+                if self.interrupted.is_empty() {
+                    break;
+                }
+                self.poll()?;
+            }
+        }
+
+        freezer.freeze(FREEZE_TIMEOUT)?;
+        Ok(self.stopped)
+    }
+
+    /// Returns whether any thread was still running.
+    fn interrupt_running(&mut self, freezer: &Freezer) -> Result<bool> {
+        let pids = freezer.pids()?;
+        let running: Vec<_> = pids.iter().copied().filter(|pid| !self.stopped.contains_key(pid)).collect();
+        let sharing = sharing_address_space(&running);
+
+        let mut has_found = false;
+        for pid in pids {
+            for tid in threads(pid).filter(|tid| !self.stopped.contains_key(tid)) {
+                has_found = true;
+                // The caller of vfork(2) stops only once its child has called exec.
+                let must_run = sharing.contains(&pid) && is_vfork_child(pid).unwrap_or(false);
+                // An exiting thread can't be seized.
+                if !must_run && ptrace::seize(tid).and_then(|()| ptrace::interrupt(tid)).is_ok() {
+                    self.interrupted.insert(tid);
+                }
+            }
+        }
+        Ok(has_found)
+    }
+
+    /// A request fails if its thread has just been killed, which is the thread's next event.
+    fn poll(&mut self) -> io::Result<()> {
+        match ptrace::next_event(ptrace::ANY_TRACEE, libc::WNOHANG)? {
+            None => thread::sleep(POLL_INTERVAL),
+            Some((tid, TraceEvent::Exited)) => {
+                self.interrupted.remove(&tid);
+                self.stopped.remove(&tid);
+            }
+            Some((tid, TraceEvent::Stopped(StopReason::Signal(signal)))) => {
+                let _killed =
+                    ptrace::interrupt(tid).and_then(|()| ptrace::resume(tid, ResumeMode::Continue, signal));
+            }
+            Some((tid, TraceEvent::Stopped(_))) => match Registers::read(tid) {
+                Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
+                registers => {
+                    self.stopped.insert(tid, registers?);
+                    self.interrupted.remove(&tid);
+                }
+            },
+        }
+        Ok(())
+    }
+}
+
+fn is_vfork_child(pid: i32) -> io::Result<bool> {
+    KernelThread::get(pid)?.read()?.is_set("vfork_done")
+}
+
+fn threads(pid: i32) -> impl Iterator<Item = i32> {
+    let entries = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}

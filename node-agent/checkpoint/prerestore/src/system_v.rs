@@ -1,0 +1,117 @@
+//! Small System V shared memory segments (sysvipc(7)), such as the one that PostgreSQL uses as a lock.
+
+use std::fs::{self, File};
+use std::io;
+use std::panic::resume_unwind;
+
+use checkpoint_process::maps::map_files_path;
+use checkpoint_process::ranges::PAGE_BYTES;
+use nix::sched::{CloneFlags, setns};
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+use crate::container::{Process, SourceSpec};
+use crate::credentials::{Identity, Owner};
+use crate::error::{Error, Result, Unsupported, require};
+use crate::mappings::{Backing, Mapping};
+use crate::script::{Script, Step, call};
+use crate::x86_64::SCRATCH;
+
+/// The bits of a segment's mode besides its permissions, and the commands that set them.
+const MARKS: [(u32, i32); 2] = [(0o2000, libc::SHM_LOCK), (0o1000, libc::IPC_RMID)];
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Segment {
+    id: i32,
+    key: i32,
+    owner: Owner,
+    bytes: ByteBuf,
+}
+
+/// `mappings` are the late mappings of all processes.
+pub(crate) fn read(init: &Process, mappings: &[(i32, &Mapping)], spec: &SourceSpec) -> Result<Vec<Segment>> {
+    let namespace = init.task().follow("nsproxy", "nsproxy")?.follow("ipc_ns", "ipc_namespace")?;
+    // Three structs, each of which starts with its number of objects.
+    let tables = namespace.bytes("ids")?;
+    let [has_semaphores, has_queues, has_segments] =
+        [0, 1, 2].map(|table| tables[table * tables.len() / 3..][..4] != [0; 4]);
+    require(!has_semaphores && !has_queues && !namespace.is_set("mq_queues_count")?, Unsupported::Ipc)?;
+    if !has_segments {
+        return Ok(Vec::new());
+    }
+
+    let table = in_namespace_of(init.pid, || fs::read_to_string("/proc/sysvipc/shm"))?;
+    table.lines().skip(1).map(|line| Segment::read(line, mappings, spec)).collect()
+}
+
+/// Sets the ID of the next segment that a process creates.
+pub(crate) fn choose_next_id(pid: i32, id: i32) -> io::Result<()> {
+    in_namespace_of(pid, || fs::write("/proc/sys/kernel/shm_next_id", id.to_string()))
+}
+
+impl Segment {
+    fn read(line: &str, mappings: &[(i32, &Mapping)], spec: &SourceSpec) -> Result<Self> {
+        let [key, id, mode, size, _, _, _, user, group, ..] =
+            line.split_ascii_whitespace().collect::<Vec<_>>()[..]
+        else {
+            return Err(Unsupported::Ipc.into());
+        };
+        let id = id.parse().map_err(io::Error::other)?;
+        let size: u64 = size.parse().map_err(io::Error::other)?;
+
+        let own: Vec<_> = mappings.iter().filter(|(_, one)| one.backing == Backing::SystemV { id }).collect();
+        let is_whole =
+            |one: &Mapping| one.offset == 0 && one.span.bytes() == size.next_multiple_of(PAGE_BYTES);
+        require(size <= SCRATCH.bytes() && own.iter().all(|(_, one)| is_whole(one)), Unsupported::Ipc)?;
+        let (pid, mapping) = own.first().ok_or(Unsupported::Ipc)?;
+
+        Ok(Self {
+            id,
+            key: key.parse().map_err(io::Error::other)?,
+            owner: Owner {
+                user: spec.inside(user.parse().map_err(io::Error::other)?)?,
+                group: spec.inside(group.parse().map_err(io::Error::other)?)?,
+                mode: u32::from_str_radix(mode, 8).map_err(io::Error::other)?,
+            },
+            bytes: fs::read(map_files_path(*pid, mapping.span))?.into(),
+        })
+    }
+
+    pub(crate) fn create(&self, script: &mut Script) -> Result<()> {
+        require(
+            self.bytes.len() as u64 <= SCRATCH.bytes() && self.id >= 0,
+            Error::Invalid("System V segment"),
+        )?;
+
+        let flags = (libc::IPC_CREAT | libc::IPC_EXCL).unsigned_abs() | self.owner.mode & 0o777;
+        script.push(Step::ChooseSegmentId(self.id));
+        Identity::new(self.owner.user, self.owner.group).assume(script);
+        call!(script, shmget(self.key, self.bytes.len(), flags)).returning(self.id);
+        Identity::ROOT.assume(script);
+
+        call!(script, shmat(self.id, SCRATCH.start, 0));
+        script.push(Step::Write { address: SCRATCH.start, bytes: self.bytes.to_vec() });
+        call!(script, shmdt(SCRATCH.start));
+        Ok(())
+    }
+
+    /// Comes after the mappings, which alone keep a removed segment.
+    pub(crate) fn mark(&self, script: &mut Script) {
+        for (bit, command) in MARKS {
+            if self.owner.mode & bit != 0 {
+                call!(script, shmctl(self.id, command, 0));
+            }
+        }
+    }
+}
+
+fn in_namespace_of<T: Send>(pid: i32, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    let namespace = File::open(format!("/proc/{pid}/ns/ipc"))?;
+    std::thread::scope(|scope| {
+        let thread = scope.spawn(|| {
+            setns(namespace, CloneFlags::CLONE_NEWIPC)?;
+            work()
+        });
+        thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+    })
+}

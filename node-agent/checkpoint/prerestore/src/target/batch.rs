@@ -1,0 +1,73 @@
+//! Lays out system calls for the stub: first the data that they point to, then their table.
+
+use checkpoint_process::ranges::PAGE_BYTES;
+
+use crate::script::{Argument, Call};
+use crate::x86_64::{CALL_BYTES, STUB};
+
+/// The first page has the stub's code.
+pub(super) const ADDRESS: u64 = STUB.start + PAGE_BYTES;
+
+/// Leaves room for the largest call, and for a few that must not be parted.
+const FULL_BYTES: u64 = (STUB.end - STUB.start) / 4;
+
+#[derive(Default)]
+pub(super) struct Batch<'a> {
+    pub(super) calls: Vec<&'a Call>,
+    data: Vec<u8>,
+    table: Vec<u8>,
+}
+
+impl<'a> Batch<'a> {
+    pub(super) fn push(&mut self, call: &'a Call) {
+        let mut words = [0; 8];
+        words[0] = call.number.id().unsigned_abs().into();
+        for (word, argument) in words[1..7].iter_mut().zip(&call.arguments) {
+            *word = self.pass(argument);
+        }
+        words[7] = call.result.cast_unsigned();
+
+        self.table.extend_from_slice(words.map(u64::to_ne_bytes).as_flattened());
+        self.calls.push(call);
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.end() - ADDRESS > FULL_BYTES
+    }
+
+    pub(super) fn fits(&self) -> bool {
+        self.end() <= STUB.end
+    }
+
+    /// Returns what to write at [`ADDRESS`].
+    pub(super) fn parts(&self) -> [&[u8]; 2] {
+        [&self.data, &self.table]
+    }
+
+    pub(super) fn table_address(&self) -> u64 {
+        ADDRESS + self.data.len() as u64
+    }
+
+    fn end(&self) -> u64 {
+        self.table_address() + self.calls.len() as u64 * CALL_BYTES
+    }
+
+    fn pass(&mut self, argument: &Argument) -> u64 {
+        match argument {
+            Argument::Number(number) => *number,
+            Argument::Bytes(bytes) => self.store(bytes),
+            Argument::Nested { words, pointer, pointee } => {
+                let mut words: Vec<_> = words.iter().map(|word| word.to_ne_bytes()).collect();
+                words[*pointer] = self.store(pointee).to_ne_bytes();
+                self.store(words.as_flattened())
+            }
+        }
+    }
+
+    fn store(&mut self, bytes: &[u8]) -> u64 {
+        let address = self.table_address();
+        self.data.extend_from_slice(bytes);
+        self.data.resize(self.data.len().next_multiple_of(8), 0);
+        address
+    }
+}

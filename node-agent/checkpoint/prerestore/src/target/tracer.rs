@@ -1,0 +1,217 @@
+//! Runs scripts in the copy's threads, which are stopped by ptrace(2) at all other times. Consecutive
+//! calls of one thread take one round trip.
+
+use std::collections::BTreeMap;
+use std::io::{self, IoSlice};
+use std::mem::take;
+use std::os::unix::fs::FileExt;
+
+use checkpoint_process::inject::{InjectError, InjectionSession};
+use checkpoint_process::ranges::{Ranges, Span};
+use checkpoint_process::sys::ptrace::{self, ResumeMode, StopReason, TraceEvent};
+use dray_linux::process::{duplicate_fd, open_memory, pidfd};
+use nix::sys::socket::{setsockopt, sockopt};
+use nix::sys::uio::{RemoteIoVec, process_vm_writev};
+use nix::unistd::Pid;
+use syscalls::Sysno;
+
+use super::batch::{self, Batch};
+use crate::error::{Error, Result, Unsupported, require};
+use crate::script::{Script, Step};
+use crate::x86_64::{STUB, STUB_CODE, StubProgress, enter_stub, stub_progress};
+use crate::{INIT, Id, paths, signals, system_v};
+
+pub(super) struct Tracer {
+    tids: BTreeMap<Id, i32>,
+    /// The thread that the last batch has created.
+    spawned: Option<i32>,
+}
+
+impl Tracer {
+    /// Stops a blank init, and gives it the stub.
+    pub(super) fn attach(init: i32) -> Result<Self> {
+        ptrace::seize_with_exit_kill(init)?;
+        ptrace::interrupt(init)?;
+        next_stop()?;
+
+        InjectionSession::while_stopped::<InjectError>(init, |session| {
+            let protection = libc::PROT_READ | libc::PROT_WRITE | libc::PROT_EXEC;
+            let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE;
+            let [protection, kind] = [protection, kind].map(|flags| flags.unsigned_abs().into());
+            session.syscall(libc::SYS_mmap, [STUB.start, STUB.bytes(), protection, kind, 0, 0])?;
+            session.write(STUB.start, &STUB_CODE)
+        })?;
+
+        ptrace::take_control(init)?;
+        ptrace::set_signal_mask(init, signals::building_mask())?;
+        Ok(Self { tids: [(INIT, init)].into(), spawned: None })
+    }
+
+    pub(super) fn tid(&self, thread: Id) -> Result<i32> {
+        self.tids.get(&thread).copied().ok_or(Error::Invalid("thread"))
+    }
+
+    pub(super) fn run(&mut self, script: &Script) -> Result<()> {
+        require(!script.is_truncated(), Unsupported::Size)?;
+
+        for steps in script.steps.chunk_by(|one, next| one.0 == next.0) {
+            let thread = steps[0].0;
+            let mut batch = Batch::default();
+            for (_, step) in steps {
+                match step {
+                    Step::Call(call) => {
+                        if batch.is_full() {
+                            self.run_batch(thread, &take(&mut batch))?;
+                        }
+                        batch.push(call);
+                    }
+                    Step::Exited => self.run_last_batch(thread, &take(&mut batch))?,
+                    other => {
+                        self.run_batch(thread, &take(&mut batch))?;
+                        self.perform(thread, other)?;
+                    }
+                }
+            }
+            self.run_batch(thread, &batch)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn write_pages(&self, process: Id, pages: &Ranges, mut bytes: &[u8]) -> Result<()> {
+        let tid = self.tid(process)?;
+        if write_memory(tid, &[bytes], pages.iter()).is_ok() {
+            return Ok(());
+        }
+
+        // Some aren't writable.
+        let memory = open_memory(tid)?;
+        for span in pages.iter() {
+            let (now, later) = bytes.split_at(length(span));
+            memory.write_all_at(now, span.start)?;
+            bytes = later;
+        }
+        Ok(())
+    }
+
+    /// Init goes last: as long as it is traced, a tracer's death ends its whole PID namespace.
+    pub(super) fn detach(self) -> Result<()> {
+        for &tid in self.tids.values().rev() {
+            ptrace::detach(tid)?;
+        }
+        Ok(())
+    }
+
+    fn perform(&mut self, thread: Id, step: &Step) -> Result<()> {
+        let tid = self.tid(thread)?;
+        match step {
+            Step::Call(_) | Step::Exited => {}
+            Step::Spawned(id) => {
+                let child = match self.spawned.take() {
+                    Some(child) => child,
+                    None => next_stop()?.0,
+                };
+                self.tids.insert(*id, child);
+            }
+            Step::SetRegisters(registers) => registers.write(tid)?,
+            Step::Write { address, bytes } => open_memory(tid)?.write_all_at(bytes, *address)?,
+            Step::ResizeBuffers { fd, send_bytes, receive_bytes } => {
+                // The kernel doubles both.
+                let socket = duplicate_fd(pidfd(tid)?, *fd)?;
+                setsockopt(&socket, sockopt::SndBufForce, &(*send_bytes as usize / 2))
+                    .map_err(io::Error::from)?;
+                setsockopt(&socket, sockopt::RcvBufForce, &(*receive_bytes as usize / 2))
+                    .map_err(io::Error::from)?;
+            }
+            Step::ExpectSocket(path) => paths::expect_socket(tid, path)?,
+            Step::ChooseSegmentId(id) => system_v::choose_next_id(tid, *id)?,
+        }
+        Ok(())
+    }
+
+    fn run_batch(&mut self, thread: Id, batch: &Batch<'_>) -> Result<()> {
+        let Some(last) = batch.calls.last() else { return Ok(()) };
+        let tid = self.tid(thread)?;
+        start(tid, batch)?;
+
+        let reason = loop {
+            match next_stop()? {
+                (child, _) if child != tid => self.spawned = Some(child),
+                (_, StopReason::Trap) => ptrace::resume(tid, ResumeMode::Continue, 0)?,
+                (_, reason) => break reason,
+            }
+        };
+
+        match (reason, stub_progress(tid)?) {
+            (StopReason::Signal(libc::SIGTRAP), StubProgress { calls_left: 0, .. }) => Ok(()),
+            // The stub has unmapped itself.
+            (StopReason::Signal(libc::SIGSEGV), StubProgress { calls_left: 1, result: 0 })
+                if last.number == Sysno::munmap =>
+            {
+                Ok(())
+            }
+            (_, progress) => Err(failure(thread, batch, &progress)),
+        }
+    }
+
+    fn run_last_batch(&mut self, thread: Id, batch: &Batch<'_>) -> Result<()> {
+        let tid = self.tid(thread)?;
+        start(tid, batch)?;
+
+        while let Some((_, TraceEvent::Stopped(reason))) = ptrace::next_event(tid, 0)? {
+            match reason {
+                StopReason::Signal(signal) if signal != libc::SIGTRAP => {
+                    ptrace::resume(tid, ResumeMode::Continue, signal)?
+                }
+                _ => return Err(failure(thread, batch, &stub_progress(tid)?)),
+            }
+        }
+
+        self.tids.remove(&thread);
+        Ok(())
+    }
+}
+
+fn start(tid: i32, batch: &Batch<'_>) -> Result<()> {
+    require(batch.fits(), Error::Invalid("argument"))?;
+
+    write_memory(tid, &batch.parts(), [Span { start: batch::ADDRESS, end: STUB.end }])?;
+    enter_stub(tid, batch.table_address(), batch.calls.len() as u64)?;
+    Ok(ptrace::resume(tid, ResumeMode::Continue, 0)?)
+}
+
+/// Waits for any thread, because a killed main thread would be reported only after the others.
+fn next_stop() -> io::Result<(i32, StopReason)> {
+    match ptrace::next_event(ptrace::ANY_TRACEE, 0)? {
+        Some((tid, TraceEvent::Stopped(reason))) => Ok((tid, reason)),
+        _ => Err(io::Error::other("the copy has been killed")),
+    }
+}
+
+fn failure(thread: Id, batch: &Batch<'_>, progress: &StubProgress) -> Error {
+    let left = usize::try_from(progress.calls_left).unwrap_or(0);
+    let call =
+        batch.calls.iter().nth_back(left.saturating_sub(1)).map(ToString::to_string).unwrap_or_default();
+    let cause = match i32::try_from(progress.result) {
+        Ok(error @ -4095..0) => io::Error::from_raw_os_error(-error),
+        _ => io::Error::other(format!("unexpected result {}", progress.result)),
+    };
+    Error::Call { thread, call, cause }
+}
+
+fn write_memory(tid: i32, parts: &[&[u8]], to: impl IntoIterator<Item = Span>) -> io::Result<()> {
+    let remote =
+        |span: Span| RemoteIoVec { base: length(Span { start: 0, end: span.start }), len: length(span) };
+    let local: Vec<_> = parts.iter().map(|part| IoSlice::new(part)).collect();
+    let remote: Vec<_> = to.into_iter().map(remote).collect();
+
+    let written = process_vm_writev(Pid::from_raw(tid), &local, &remote)?;
+    if written == parts.iter().map(|part| part.len()).sum::<usize>() {
+        Ok(())
+    } else {
+        Err(io::ErrorKind::WriteZero.into())
+    }
+}
+
+pub(super) fn length(span: Span) -> usize {
+    usize::try_from(span.bytes()).unwrap_or(usize::MAX)
+}

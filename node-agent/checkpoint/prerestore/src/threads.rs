@@ -1,0 +1,161 @@
+//! What each thread has for itself.
+
+use std::ffi::{CStr, CString};
+use std::io;
+
+use checkpoint_inspect::spec::RestoreSecurityContext;
+use checkpoint_process::kernel::KernelStruct;
+use checkpoint_process::sys::process::robust_list;
+use checkpoint_process::sys::sched::io_priority;
+use rustix::thread::{Pid, sched_getaffinity};
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+use crate::Id;
+use crate::container::{Process, SourceSpec, Thread};
+use crate::credentials::Credentials;
+use crate::error::{Error, Result, Unsupported, require};
+use crate::script::{Script, call};
+use crate::signals::Pending;
+
+/// `PFA_NO_NEW_PRIVS`, and the four `PFA_SPEC_*` flags that `PR_SET_SPECULATION_CTRL` sets.
+const NO_NEW_PRIVILEGES: u64 = 1;
+const SPECULATION_CONTROLS: u64 = 0b1111 << 3;
+
+/// `PER_LINUX32` and `UNAME26`, the personalities that the sandbox allows.
+const PERSONALITIES: u32 = 0x2_0008;
+
+const POLICIES: [i32; 3] = [libc::SCHED_OTHER, libc::SCHED_BATCH, libc::SCHED_IDLE];
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ThreadState {
+    pub(crate) id: Id,
+    name: CString,
+    credentials: Credentials,
+    no_new_privileges: bool,
+    personality: u32,
+    scheduling: Scheduling,
+    pending: Pending,
+    /// A `stack_t`, for sigaltstack(2).
+    signal_stack: [u64; 3],
+    parent_death_signal: i32,
+    /// The futexes that the kernel wakes when the thread exits.
+    tid_address: u64,
+    robust_list: [u64; 2],
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Scheduling {
+    policy: i32,
+    nice: i32,
+    io_priority: Option<i64>,
+    timer_slack_ns: u64,
+    /// `None` allows all of the node's CPUs.
+    affinity: Option<ByteBuf>,
+}
+
+impl ThreadState {
+    pub(crate) fn read(thread: &Thread, process: &Process, spec: &SourceSpec) -> Result<Self> {
+        let task = &thread.task;
+        for shared in ["files", "fs", "nsproxy"] {
+            require(task.bytes(shared)? == process.task().bytes(shared)?, Unsupported::CloneFlags)?;
+        }
+        require(
+            task.get::<usize>("seccomp.filter_count")? == spec.sandbox.filters.len(),
+            Unsupported::Seccomp,
+        )?;
+        let flags: u64 = task.get("atomic_flags")?;
+        require(flags & SPECULATION_CONTROLS == 0, Unsupported::Scheduling)?;
+        let personality = task.get("personality")?;
+        require(personality & !PERSONALITIES == 0, Unsupported::Sandbox)?;
+
+        Ok(Self {
+            id: thread.id,
+            name: name(task)?,
+            credentials: Credentials::read(&task.follow("cred", "cred")?, spec)?,
+            no_new_privileges: flags & NO_NEW_PRIVILEGES != 0,
+            personality,
+            scheduling: Scheduling::read(thread)?,
+            pending: Pending::read(task, "pending")?,
+            signal_stack: [task.get("sas_ss_sp")?, task.get("sas_ss_flags")?, task.get("sas_ss_size")?],
+            parent_death_signal: task.get("pdeath_signal")?,
+            tid_address: task.get("clear_child_tid")?,
+            robust_list: robust_list(thread.tid)?,
+        })
+    }
+
+    /// Leaves the thread without its builder's capabilities.
+    pub(crate) fn restore(
+        &self,
+        process: Id,
+        sandbox: &RestoreSecurityContext,
+        script: &mut Script,
+    ) -> Result<()> {
+        script.switch_to(self.id);
+        call!(script, prctl(libc::PR_SET_NAME, &*self.name));
+        call!(script, set_tid_address(self.tid_address));
+        call!(script, set_robust_list(self.robust_list[0], self.robust_list[1]));
+        call!(script, personality(self.personality & PERSONALITIES));
+        if let [_, _, size] = self.signal_stack
+            && size > 0
+        {
+            call!(script, sigaltstack(self.signal_stack, 0));
+        }
+        self.scheduling.restore(script)?;
+        self.pending.restore(process, Some(self.id), script)?;
+
+        self.credentials.restore(sandbox, script)?;
+        if self.no_new_privileges {
+            call!(script, prctl(libc::PR_SET_NO_NEW_PRIVS, 1));
+        }
+
+        // New credentials clear this. Only the shim can enforce a lease, so init must die with it.
+        let signal = if self.id == crate::INIT { libc::SIGKILL } else { self.parent_death_signal };
+        call!(script, prctl(libc::PR_SET_PDEATHSIG, signal));
+        Ok(())
+    }
+}
+
+impl Scheduling {
+    fn read(Thread { tid, task, .. }: &Thread) -> Result<Self> {
+        const PRIORITY_OF_NICE_0: i32 = 120;
+
+        let policy = task.get("policy")?;
+        require(POLICIES.contains(&policy), Unsupported::Scheduling)?;
+        let reset = if task.is_set("sched_reset_on_fork")? { libc::SCHED_RESET_ON_FORK } else { 0 };
+        let is_pinned = sched_getaffinity(Pid::from_raw(*tid))? != sched_getaffinity(None)?;
+
+        Ok(Self {
+            policy: policy | reset,
+            nice: task.get::<i32>("static_prio")? - PRIORITY_OF_NICE_0,
+            io_priority: if task.is_set("io_context")? { io_priority(*tid)? } else { None },
+            timer_slack_ns: task.get("timer_slack_ns")?,
+            affinity: if is_pinned { Some(ByteBuf::from(task.bytes("cpus_mask")?)) } else { None },
+        })
+    }
+
+    fn restore(&self, script: &mut Script) -> Result<()> {
+        const IOPRIO_WHO_PROCESS: i32 = 1;
+        require(
+            POLICIES.contains(&(self.policy & !libc::SCHED_RESET_ON_FORK)),
+            Error::Invalid("scheduling policy"),
+        )?;
+
+        call!(script, setpriority(libc::PRIO_PROCESS, 0, self.nice));
+        call!(script, prctl(libc::PR_SET_TIMERSLACK, self.timer_slack_ns));
+        if self.policy != libc::SCHED_OTHER {
+            call!(script, sched_setscheduler(0, self.policy, [0_u32]));
+        }
+        if let Some(priority) = self.io_priority {
+            call!(script, ioprio_set(IOPRIO_WHO_PROCESS, 0, priority.cast_unsigned()));
+        }
+        if let Some(mask) = &self.affinity {
+            call!(script, sched_setaffinity(0, mask.len(), &mask[..]));
+        }
+        Ok(())
+    }
+}
+
+pub(crate) fn name(task: &KernelStruct) -> io::Result<CString> {
+    Ok(CStr::from_bytes_until_nul(task.bytes("comm")?).map_err(io::Error::other)?.into())
+}

@@ -1,0 +1,133 @@
+//! Clocks (time_namespaces(7)) and the interval timer (setitimer(2)).
+//!
+//! The copy's clocks are set once, before it has a second thread, and run on through the freeze.
+
+use std::fs;
+use std::io;
+use std::time::Duration;
+
+use checkpoint_process::kernel::KernelStruct;
+use rustix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Result, Unsupported, require};
+use crate::script::{SCRATCH_FD, Script, call};
+
+const SECOND_NS: i64 = 1_000_000_000;
+
+/// Readings of the two clocks that a time namespace shifts, or their offsets.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Clocks {
+    pub(crate) monotonic_ns: i64,
+    pub(crate) boot_ns: i64,
+}
+
+/// An armed `ITIMER_REAL`. It doesn't advance between its reading and its restore.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct IntervalTimer {
+    left: Duration,
+    interval: Duration,
+}
+
+impl Clocks {
+    /// Reads the clocks of the kernel itself.
+    pub(crate) fn of_host() -> io::Result<Self> {
+        let own = Self { monotonic_ns: now_ns(ClockId::Monotonic), boot_ns: now_ns(ClockId::Boottime) };
+        Ok(own.minus(Self::offsets_of(std::process::id().cast_signed())?))
+    }
+
+    /// Reads the clocks as a process sees them.
+    pub(crate) fn of(pid: i32) -> io::Result<Self> {
+        let offsets = Self::offsets_of(pid)?;
+        let host = Self::of_host()?;
+        Ok(Self {
+            monotonic_ns: host.monotonic_ns + offsets.monotonic_ns,
+            boot_ns: host.boot_ns + offsets.boot_ns,
+        })
+    }
+
+    pub(crate) fn minus(self, other: Self) -> Self {
+        Self {
+            monotonic_ns: self.monotonic_ns.saturating_sub(other.monotonic_ns),
+            boot_ns: self.boot_ns.saturating_sub(other.boot_ns),
+        }
+    }
+
+    pub(crate) fn monotonic(self) -> Duration {
+        Duration::from_nanos(self.monotonic_ns.unsigned_abs())
+    }
+
+    /// Returns how long it takes until neither clock is behind `other`.
+    pub(crate) fn time_until(self, other: Self) -> Duration {
+        let lag = other.minus(self);
+        Duration::from_nanos(lag.monotonic_ns.max(lag.boot_ns).try_into().unwrap_or(0))
+    }
+
+    /// Moves a process into a new time namespace with these offsets.
+    pub(crate) fn enter(self, script: &mut Script) {
+        let line =
+            |name, ns: i64| format!("{name} {} {}\n", ns.div_euclid(SECOND_NS), ns.rem_euclid(SECOND_NS));
+        let offsets = line("monotonic", self.monotonic_ns) + &line("boottime", self.boot_ns);
+
+        call!(script, unshare(libc::CLONE_NEWTIME));
+        script.write_file(c"/proc/self/timens_offsets", &offsets);
+        call!(script, open(c"/proc/self/ns/time_for_children", libc::O_RDONLY)).returning(SCRATCH_FD);
+        call!(script, setns(SCRATCH_FD, libc::CLONE_NEWTIME));
+        call!(script, close(SCRATCH_FD));
+    }
+
+    fn offsets_of(pid: i32) -> io::Result<Self> {
+        let text = fs::read_to_string(format!("/proc/{pid}/timens_offsets"))?;
+        let numbers: Vec<i64> = text.split_ascii_whitespace().flat_map(str::parse).collect();
+        let [monotonic_s, monotonic_ns, boot_s, boot_ns] = numbers[..] else {
+            return Err(io::ErrorKind::InvalidData.into());
+        };
+        Ok(Self {
+            monotonic_ns: monotonic_s * SECOND_NS + monotonic_ns,
+            boot_ns: boot_s * SECOND_NS + boot_ns,
+        })
+    }
+}
+
+impl IntervalTimer {
+    /// Reads a `signal_struct`. The pending signals must be read later, or an expiry could be missed.
+    pub(crate) fn read(shared: &KernelStruct, host: Clocks) -> Result<Option<Self>> {
+        // The list of POSIX timers is circular before Linux 6.12.
+        let first = crate::container::words(shared.bytes("posix_timers")?)[0];
+        require(first == 0 || first == shared.address_of("posix_timers")?, Unsupported::Timer)?;
+        require(shared.bytes("it")?.iter().all(|byte| *byte == 0), Unsupported::Timer)?;
+
+        let interval = Duration::from_nanos(shared.get("it_real_incr")?);
+        if !is_armed(shared, "real_timer")? {
+            // A periodic timer rests while its signal is pending.
+            return Ok((!interval.is_zero()).then_some(Self { left: interval, interval }));
+        }
+
+        let deadline = Duration::from_nanos(shared.get("real_timer._softexpires")?);
+        Ok(Some(Self {
+            left: deadline.saturating_sub(host.monotonic()) + Duration::from_micros(1),
+            interval,
+        }))
+    }
+
+    pub(crate) fn restore(&self, script: &mut Script) {
+        let Self { left, interval } = self;
+        let itimerval = [
+            interval.as_secs(),
+            interval.subsec_micros().into(),
+            left.as_secs(),
+            left.subsec_micros().into(),
+        ];
+        call!(script, setitimer(libc::ITIMER_REAL, itimerval, 0));
+    }
+}
+
+/// Returns whether a member that is a `struct hrtimer` has yet to expire.
+pub(crate) fn is_armed(owner: &KernelStruct, timer: &str) -> io::Result<bool> {
+    owner.is_set(&format!("{timer}.is_queued")).or_else(|_| owner.is_set(&format!("{timer}.state")))
+}
+
+fn now_ns(clock: ClockId) -> i64 {
+    let now = clock_gettime(clock);
+    now.tv_sec * SECOND_NS + now.tv_nsec
+}

@@ -1,0 +1,167 @@
+//! The process tree: which processes and threads exist, and in which sessions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::container::Process;
+use crate::script::{Argument, Script, Step, call};
+use crate::{INIT, Id};
+
+const THREAD_FLAGS: i32 = libc::CLONE_VM
+    | libc::CLONE_FS
+    | libc::CLONE_FILES
+    | libc::CLONE_SIGHAND
+    | libc::CLONE_THREAD
+    | libc::CLONE_SYSVSEM;
+
+/// A process's place in the tree. Only its threads can change once it exists.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Node {
+    pub(crate) parent: Id,
+    pub(crate) session: Id,
+    /// All but the main thread.
+    pub(crate) threads: BTreeSet<Id>,
+}
+
+pub(crate) type Tree<'a> = BTreeMap<Id, &'a Node>;
+
+impl Node {
+    pub(crate) fn of(process: &Process) -> Self {
+        let threads = process.threads[1..].iter().map(|thread| thread.id).collect();
+        Self { parent: process.parent, session: process.session, threads }
+    }
+
+    pub(crate) fn blank_init() -> Self {
+        Self { parent: 0, session: INIT, threads: BTreeSet::new() }
+    }
+}
+
+/// Lists the processes that forking can recreate, parents first. No ID is used twice, although a
+/// running container may have reused one while it was read.
+pub(crate) fn creation_order(tree: &Tree<'_>) -> Vec<Id> {
+    let mut children = BTreeMap::<Id, Vec<Id>>::new();
+    for (&id, node) in tree {
+        let inherits_session = tree.get(&node.parent).is_some_and(|parent| parent.session == node.session);
+        if node.session == id || inherits_session {
+            children.entry(node.parent).or_default().push(id);
+        }
+    }
+
+    let mut order = Vec::new();
+    let mut taken = BTreeSet::new();
+    let mut next = vec![INIT];
+    while let Some(id) = next.pop() {
+        if let Some(node) = tree.get(&id)
+            && node.threads.iter().chain([&id]).all(|id| taken.insert(*id))
+        {
+            order.push(id);
+            next.extend(children.remove(&id).into_iter().flatten().rev());
+        }
+    }
+    order
+}
+
+/// Lists what must exit before `have` can grow into `want`, as process and thread, in a safe order.
+pub(crate) fn plan_exits(have: &Tree<'_>, want: &Tree<'_>) -> Vec<(Id, Id)> {
+    let mut exits = Vec::new();
+    let mut kept = BTreeSet::from([0]);
+    for id in creation_order(have) {
+        let old = have[&id];
+        match want.get(&id) {
+            Some(new)
+                if kept.contains(&old.parent) && (old.parent, old.session) == (new.parent, new.session) =>
+            {
+                kept.insert(id);
+                exits.extend(old.threads.difference(&new.threads).map(|thread| (id, *thread)));
+            }
+            _ => exits.extend([&id].into_iter().chain(&old.threads).map(|thread| (id, *thread))),
+        }
+    }
+
+    exits.reverse();
+    exits
+}
+
+/// Creates a process that has its parent's memory, and no descriptors.
+pub(crate) fn fork(id: Id, node: &Node, script: &mut Script) {
+    script.switch_to(node.parent);
+    spawn(id, 0, libc::SIGCHLD, script);
+
+    script.switch_to(id);
+    call!(script, close_range(0, u32::MAX, 0));
+    if node.session == id {
+        call!(script, setsid());
+    }
+}
+
+pub(crate) fn spawn_thread(id: Id, script: &mut Script) {
+    spawn(id, THREAD_FLAGS, 0, script);
+}
+
+pub(crate) fn exit(thread: Id, code: i32, script: &mut Script) {
+    script.switch_to(thread);
+    call!(script, exit(code));
+    script.push(Step::Exited);
+}
+
+pub(crate) fn reap(id: Id, node: &Node, script: &mut Script) {
+    script.switch_to(node.parent);
+    call!(script, wait4(id, 0, libc::WNOHANG, 0)).returning(id);
+}
+
+fn spawn(id: Id, flags: i32, exit_signal: i32, script: &mut Script) {
+    const SET_TID: usize = 8;
+
+    let [flags, exit_signal] = [flags, exit_signal].map(|value| value.unsigned_abs().into());
+    let clone_args = [flags, 0, 0, 0, exit_signal, 0, 0, 0, 0, 1];
+    let argument =
+        Argument::Nested { words: clone_args.into(), pointer: SET_TID, pointee: id.to_ne_bytes().into() };
+    call!(script, clone3(argument, size_of_val(&clone_args))).returning(id);
+    script.push(Step::Spawned(id));
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::{btree_map, btree_set};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn borrowed(nodes: &BTreeMap<Id, Node>) -> Tree<'_> {
+        nodes.iter().map(|(id, node)| (*id, node)).collect()
+    }
+
+    /// What is left of a random tree, which has cycles, orphans and duplicate IDs.
+    fn any_tree() -> impl Strategy<Value = BTreeMap<Id, Node>> {
+        let node = (1..4_u32, 1..3_u32, btree_set(2..14_u32, 0..2))
+            .prop_map(|(parent, session, threads)| Node { parent, session, threads });
+        btree_map(2..9_u32, node, 0..7).prop_map(|mut nodes| {
+            nodes.insert(INIT, Node::blank_init());
+            let order = creation_order(&borrowed(&nodes));
+            nodes.retain(|id, _| order.contains(id));
+            nodes
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn exits_orphan_nobody_and_leave_a_part_of_the_wanted_tree(mut have in any_tree(), want in any_tree()) {
+            prop_assert!(plan_exits(&borrowed(&want), &borrowed(&want)).is_empty());
+
+            for (process, thread) in plan_exits(&borrowed(&have), &borrowed(&want)) {
+                if process == thread {
+                    prop_assert!(have.remove(&process).unwrap().threads.is_empty());
+                    prop_assert!(have.values().all(|node| node.parent != process));
+                } else {
+                    prop_assert!(have.get_mut(&process).unwrap().threads.remove(&thread));
+                }
+            }
+
+            for (id, node) in have {
+                prop_assert_eq!((node.parent, node.session), (want[&id].parent, want[&id].session));
+                prop_assert!(node.threads.is_subset(&want[&id].threads));
+            }
+        }
+    }
+}

@@ -1,0 +1,270 @@
+//! The target's side of a pre-restore: a thread that builds the task's copy from updates and pages.
+//!
+//! A failure kills the copy and nothing else. The source learns of it at the end of the round, and may
+//! go on with CRIU.
+
+mod pinned;
+
+use std::io;
+use std::panic::resume_unwind;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use checkpoint_prerestore::{State, Target, UPDATE_BYTES_MAX, Update};
+use container_checkpoint::locks::HeldLock;
+use container_checkpoint::verify;
+use container_network::OutgoingBuffer;
+use container_runtime::{Bundle, Handover, security_context};
+use dray_model::assignment::TaskAssignment;
+use dray_model::ids::InstanceId;
+use dray_model::spec::{MigrationEngine, Verification};
+use dray_proto::internal::{MigrateChunk, MigratePages};
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
+
+use self::pinned::PinnedPaths;
+use super::MigrationTarget;
+use super::requirements::check_grown_memory;
+use crate::instance::{dump_dir, live};
+use crate::lifecycle::{connect, init_of};
+use crate::machine::Machine;
+use crate::transfer::{CHUNK_BYTES, STORE_QUEUE_CAPACITY, decode, decompress};
+
+/// How many bytes of pages are written per check of the node's free memory. A task may grow during
+/// its migration, and its copy must not get a neighbor killed.
+const ROOM_BYTES: u64 = 8 << 20;
+
+/// Receives the messages of a pre-restore, if the source sends any.
+pub(crate) struct PreRestore {
+    target: MigrationTarget,
+    id: InstanceId,
+    /// Set if the task's mounts are the source's own.
+    permit: Option<PathBuf>,
+    partial_update: Vec<u8>,
+    phase: Phase,
+    state: Option<Box<State>>,
+}
+
+enum Phase {
+    Unused,
+    Building(mpsc::Sender<Command>, JoinHandle<Result<OutgoingBuffer>>),
+    Failed(String),
+}
+
+enum Command {
+    Update(Update),
+    Pages(MigratePages),
+    /// Replies once all earlier commands have succeeded.
+    Barrier(oneshot::Sender<()>),
+    Complete(Box<State>),
+}
+
+struct Builder {
+    machine: Machine,
+    runtime: Handle,
+    task: TaskAssignment,
+    bundle: Bundle,
+    permit: Option<PathBuf>,
+    verify: Verification,
+}
+
+impl PreRestore {
+    pub(super) fn new(target: &MigrationTarget, id: &InstanceId, permit: Option<PathBuf>) -> Self {
+        Self {
+            target: target.clone(),
+            id: id.clone(),
+            permit,
+            partial_update: Vec::new(),
+            phase: Phase::Unused,
+            state: None,
+        }
+    }
+
+    pub(super) fn is_used(&self) -> bool {
+        !matches!(self.phase, Phase::Unused)
+    }
+
+    /// Returns the frozen task's file locks, if it has been described.
+    pub(super) fn locks(&self) -> Option<Vec<HeldLock>> {
+        self.state.as_deref().map(State::locks)
+    }
+
+    pub(super) async fn chunk(&mut self, chunk: MigrateChunk) -> Result<()> {
+        self.partial_update.extend_from_slice(&decompress(chunk.coding, chunk.data, CHUNK_BYTES)?);
+        ensure!(self.partial_update.len() <= UPDATE_BYTES_MAX, "the source sent too large an update");
+        if !chunk.last {
+            return Ok(());
+        }
+
+        match Update::decode(&std::mem::take(&mut self.partial_update))? {
+            Update::Abandon => self.abandon().await?,
+            first if !self.is_used() => self.begin(first)?,
+            Update::Frozen(state) => self.state = Some(state),
+            update => self.put(Command::Update(update)).await,
+        }
+        Ok(())
+    }
+
+    pub(super) async fn pages(&mut self, pages: MigratePages) {
+        self.put(Command::Pages(pages)).await;
+    }
+
+    /// Waits until all has been applied. Returns why the pre-restore has failed, if it has.
+    pub(super) async fn drain(&mut self) -> Option<String> {
+        let (done, applied) = oneshot::channel();
+        self.put(Command::Barrier(done)).await;
+        if !self.is_used() || applied.await.is_ok() {
+            return None;
+        }
+
+        let failure = format!("{:#}", self.join().await.err()?);
+        self.phase = Phase::Failed(failure.clone());
+        Some(failure)
+    }
+
+    /// Completes the copy, whose files and volumes must be in place, and hands it to its shim.
+    pub(super) async fn complete(&mut self) -> Result<OutgoingBuffer> {
+        let state = self.state.take().context("the source has not described the frozen task")?;
+        self.put(Command::Complete(state)).await;
+        self.join().await.map_err(|error| anyhow!("pre-restore failed: {error:#}; try `--engine criu`"))
+    }
+
+    fn begin(&mut self, first: Update) -> Result<()> {
+        let assignment = self.target.node.assignment();
+        let migration = assignment.migrations.values().find(|migration| migration.task.instance() == self.id);
+        let migration = migration.context("only a migration can have a pre-restore")?;
+        ensure!(
+            migration.params.engine != MigrationEngine::Criu && migration.task.template.containers.len() == 1,
+            "the migration must not use pre-restore"
+        );
+
+        let builder = Builder {
+            machine: self.target.machine.clone(),
+            runtime: Handle::current(),
+            task: migration.task.clone(),
+            bundle: self.target.machine.bundle(&self.id)?,
+            permit: self.permit.clone(),
+            verify: migration.params.verify,
+        };
+        let (commands, inbox) = mpsc::channel(STORE_QUEUE_CAPACITY);
+        let work = self.target.lifecycle.workers.spawn(&self.id, move || {
+            // An incomplete copy dies with its thread, which therefore can't be one of a pool.
+            std::thread::spawn(move || builder.run(&first, inbox))
+                .join()
+                .unwrap_or_else(|panic| resume_unwind(panic))
+        });
+        self.phase = Phase::Building(commands, work);
+        Ok(())
+    }
+
+    async fn abandon(&mut self) -> Result<()> {
+        let _incomplete = self.join().await;
+        self.state = None;
+
+        let machine = &self.target.machine;
+        machine.network()?.delete_veth(&self.id.to_string()).await?;
+        machine
+            .blocking_for(&self.id, |machine, id| Ok(machine.runtime.discard_blank(&machine.bundle(id)?)?))
+            .await
+    }
+
+    /// A thread that has failed takes no more commands, and [`Self::join`] returns its error.
+    async fn put(&self, command: Command) {
+        if let Phase::Building(commands, _) = &self.phase {
+            let _has_failed = commands.send(command).await;
+        }
+    }
+
+    async fn join(&mut self) -> Result<OutgoingBuffer> {
+        match std::mem::replace(&mut self.phase, Phase::Unused) {
+            Phase::Unused => bail!("no pre-restore has begun"),
+            Phase::Failed(failure) => bail!(failure),
+            Phase::Building(commands, work) => {
+                drop(commands);
+                work.await.context("worker thread panicked")?
+            }
+        }
+    }
+}
+
+impl Builder {
+    fn run(self, first: &Update, mut commands: mpsc::Receiver<Command>) -> Result<OutgoingBuffer> {
+        let _context = self.runtime.enter();
+        let Self { machine, bundle, .. } = &self;
+        let mut pinned = PinnedPaths::new(machine, bundle, self.permit.is_none());
+        pinned.add(bundle.spec.mounts().iter().flatten().map(|mount| mount.destination().as_path()))?;
+
+        let mut copy =
+            Target::begin(first, security_context(bundle)?, || self.create_init().map_err(io::Error::other))?;
+        let outgoing = self.runtime.block_on(self.connect())?;
+        machine.failpoint_blocking("target-building")?;
+
+        let mut room_bytes = 0;
+        while let Some(command) = commands.blocking_recv() {
+            match command {
+                Command::Update(update) => {
+                    pinned.add(update.mapped_paths())?;
+                    copy.apply(&update)?;
+                }
+                Command::Pages(message) => {
+                    let pages = decode(message)?;
+                    if room_bytes < pages.ranges.bytes() {
+                        check_grown_memory(machine, ROOM_BYTES)?;
+                        room_bytes = ROOM_BYTES;
+                    }
+                    room_bytes -= pages.ranges.bytes();
+                    copy.write(pages.process, &pages.ranges, &pages.data)?;
+                }
+                Command::Barrier(done) => {
+                    pinned.ensure_unchanged()?;
+                    let _canceled = done.send(());
+                }
+                Command::Complete(state) => {
+                    pinned.ensure_unchanged()?;
+                    return self.complete(copy, &state).map(|()| outgoing);
+                }
+            }
+        }
+        bail!("the pre-restore was abandoned")
+    }
+
+    fn create_init(&self) -> Result<i32> {
+        self.machine.runtime.create_blank(&self.bundle)?;
+        let (_, state) = live(&self.machine, &self.task.instance())?;
+        Ok(state.init.context("the container's init has exited")?.pid)
+    }
+
+    async fn connect(&self) -> Result<OutgoingBuffer> {
+        let id = self.task.instance();
+        let init = init_of(&live(&self.machine, &id)?.0).await?;
+        connect(&self.machine, &id, (self.task.ip, self.task.floating_ip), &init).await?;
+        Ok(self.machine.network()?.buffer_outgoing(&id.to_string()).await?)
+    }
+
+    fn complete(&self, copy: Target, state: &State) -> Result<()> {
+        let Self { machine, bundle, .. } = self;
+        let id = self.task.instance();
+        let init = copy.init();
+        let freezer = machine.freezer(&id)?;
+        machine.runtime.attach_volumes(bundle, init).context("failed to mount the volumes")?;
+
+        let permit = self
+            .permit
+            .as_deref()
+            .map(Handover::lock)
+            .transpose()
+            .context("the source has taken its files back")?;
+        // The cgroup's own limit is raised until the task resumes.
+        let memory_limit = self.task.template.containers[0].resources.limits.memory;
+        copy.complete(state, &freezer, memory_limit.map(|bytes| bytes.0))?;
+        if let Some(permit) = permit {
+            permit.unlock()?;
+        }
+
+        if self.verify == Verification::Contents {
+            verify::compare(init, &freezer, &dump_dir(machine, &id))?;
+        }
+        Ok(machine.runtime.adopt_blank(bundle)?)
+    }
+}

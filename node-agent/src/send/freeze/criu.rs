@@ -1,0 +1,107 @@
+//! CRIU's part in the steps of a freeze.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use container_checkpoint::dump::DumpPhases;
+use container_checkpoint::{FrozenDump, PreparedDump};
+use dray_model::spec::MigrationEngine;
+use parking_lot::Mutex;
+use tokio::task::{JoinHandle, spawn_blocking};
+
+use super::steps::{DumpedProcesses, Freeze, FreezeEngine};
+use crate::send::engine::{CriuEngine, Engine};
+use crate::send::frozen::HeldProcesses;
+use crate::send::memory::{MemorySender, Scans};
+
+impl FreezeEngine for CriuEngine {
+    type Prepared = PreparedDump;
+    type Stopped = FrozenDump;
+    type Scanned = Scans;
+    type Checked = Scans;
+
+    /// At first, the last pages, the files and the snapshot keep two CPUs busy. Listing the connections
+    /// after that still ends before the shortest dump does.
+    const FLOWS_DELAY: Duration = Duration::from_millis(7);
+
+    fn prepare(Freeze { source, candidate, .. }: &Freeze) -> Result<PreparedDump> {
+        let criu =
+            source.machine.criu.as_ref().context("no working CRIU on this node; run deploy/setup-host.sh")?;
+        let sidecars: Vec<_> = candidate.sidecars.iter().map(|one| &one.spec).collect();
+        Ok(PreparedDump::start(criu, &candidate.spec, &sidecars)?)
+    }
+
+    fn stop(prepared: PreparedDump) -> Result<FrozenDump> {
+        Ok(prepared.freeze()?)
+    }
+
+    fn scan(&mut self, freeze: &Freeze) -> Result<Scans> {
+        freeze.candidate.wait_for_aio()?;
+        self.memory.as_mut().map_or(Ok(Scans::new()), MemorySender::final_scan)
+    }
+
+    fn check(&self, freeze: &Freeze, _: &FrozenDump, scans: Scans) -> Result<Scans> {
+        freeze.candidate.check_frozen().map(|()| scans)
+    }
+
+    fn dump(
+        mut self,
+        freeze: &Freeze,
+        stopped: FrozenDump,
+        scans: Scans,
+    ) -> Result<(DumpedProcesses, HeldProcesses)> {
+        for container in freeze.candidate.all() {
+            container.member.raise_limits(&freeze.source.machine)?;
+        }
+        if let Some(memory) = &mut self.memory {
+            memory.loses_page = freeze.should_lose_page();
+        }
+
+        let excluded = self.memory.as_ref().map(|memory| memory.excluded(&scans)).unwrap_or_default();
+        let trackers = Arc::new(Mutex::new(self.memory));
+        let memory = send_memory(trackers.clone(), scans, self.postcopy_threshold_bytes);
+
+        let mut held = HeldProcesses::new(trackers);
+        let criu = stopped.dump(&excluded)?;
+        let DumpPhases { freeze: stop, dump, snapshot, memory_excluded } = criu.phases();
+        held.criu = Some(criu);
+        if !excluded.is_empty() && !memory_excluded {
+            tracing::warn!(instance = %freeze.id(), "CRIU dumped all memory again, which lengthens the freeze; check that the kernel has CONFIG_FANOTIFY_ACCESS_PERMISSIONS");
+        }
+
+        let dumped = DumpedProcesses {
+            engine: MigrationEngine::Criu,
+            engine_reason: self.reason,
+            steps: vec![("freeze", stop), ("snapshot", snapshot), ("dump", dump.saturating_sub(snapshot))],
+            image_bytes: freeze.candidate.all().map(|one| size(&one.spec.images)).sum(),
+            memory,
+        };
+        Ok((dumped, held))
+    }
+}
+
+impl From<CriuEngine> for Engine {
+    fn from(engine: CriuEngine) -> Self {
+        Engine::Criu(engine)
+    }
+}
+
+fn send_memory(
+    memory: Arc<Mutex<Option<MemorySender>>>,
+    scans: Scans,
+    postcopy_threshold_bytes: Option<u64>,
+) -> JoinHandle<Result<u64>> {
+    spawn_blocking(move || {
+        let Some(memory) = &mut *memory.lock() else { return Ok(0) };
+        memory.finish(scans, postcopy_threshold_bytes)?;
+        Ok(memory.bytes())
+    })
+}
+
+/// Returns the total size of the files in a directory.
+fn size(dir: &Path) -> u64 {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.metadata().ok()).map(|meta| meta.len()).sum()
+}

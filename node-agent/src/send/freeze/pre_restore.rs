@@ -1,0 +1,98 @@
+//! Pre-restore's part in the steps of a freeze.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use checkpoint_prerestore::{Error, FrozenScan, StoppedThreads, Unsupported, Update};
+use container_checkpoint::{Freezer, verify};
+use dray_model::spec::MigrationEngine;
+use parking_lot::Mutex;
+use tokio::task::spawn_blocking;
+
+use super::steps::{DumpedProcesses, Freeze, FreezeEngine};
+use crate::send::engine::{Engine, PreRestoreEngine};
+use crate::send::frozen::HeldProcesses;
+
+pub(super) struct Stopped {
+    threads: StoppedThreads,
+    since: Instant,
+}
+
+pub(super) struct Described {
+    /// An encoded [`Update::Frozen`].
+    state: Vec<u8>,
+    since: Instant,
+}
+
+impl FreezeEngine for Box<PreRestoreEngine> {
+    type Prepared = Freezer;
+    type Stopped = Stopped;
+    /// An error waits for `check`, after which the migration can go on.
+    type Scanned = Result<FrozenScan, Error>;
+    type Checked = Described;
+
+    const FLOWS_DELAY: Duration = Duration::ZERO;
+
+    fn prepare(freeze: &Freeze) -> Result<Freezer> {
+        Ok(freeze.candidate.spec.freezer.clone())
+    }
+
+    fn stop(freezer: Freezer) -> Result<Stopped> {
+        let since = Instant::now();
+        Ok(Stopped { threads: StoppedThreads::freeze(&freezer)?, since })
+    }
+
+    fn scan(&mut self, _: &Freeze) -> Result<Self::Scanned> {
+        Ok(self.sender.source.scan_frozen())
+    }
+
+    fn check(&self, freeze: &Freeze, stopped: &Stopped, scanned: Self::Scanned) -> Result<Described> {
+        let since = Instant::now();
+
+        let state = self.sender.source.describe(&scanned?, &stopped.threads)?;
+        // The original would still hold them.
+        ensure!(!freeze.stream.takes_mounts || state.locks().is_empty(), Error::from(Unsupported::Lock));
+        Ok(Described { state: Update::Frozen(Box::new(state)).encode()?, since })
+    }
+
+    fn dump(
+        self,
+        freeze: &Freeze,
+        stopped: Stopped,
+        described: Described,
+    ) -> Result<(DumpedProcesses, HeldProcesses)> {
+        let steps =
+            vec![("freeze", described.since - stopped.since), ("describe", described.since.elapsed())];
+
+        let sender = Arc::new(Mutex::new(self.sender));
+        let held = HeldProcesses::new(sender.clone());
+        let loses_page = freeze.should_lose_page();
+        let memory = spawn_blocking(move || {
+            let mut sender = sender.lock();
+            sender.finish(&described.state, loses_page)?;
+            Ok(sender.source.memory_bytes())
+        });
+
+        // CRIU's verification reads other interfaces of the kernel, so it is a second opinion.
+        if freeze.candidate.spec.checksums {
+            verify::record(&freeze.candidate.spec)?;
+        }
+        Ok((
+            DumpedProcesses {
+                engine: MigrationEngine::PreRestore,
+                engine_reason: String::new(),
+                steps,
+                image_bytes: 0,
+                memory,
+            },
+            held,
+        ))
+    }
+}
+
+impl From<Box<PreRestoreEngine>> for Engine {
+    fn from(engine: Box<PreRestoreEngine>) -> Self {
+        Engine::PreRestore(engine)
+    }
+}

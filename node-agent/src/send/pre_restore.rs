@@ -1,0 +1,101 @@
+//! Connects the source of a pre-restore to the migration's stream.
+
+use std::io::{self, Write as _};
+
+use anyhow::{Result, ensure};
+use checkpoint_prerestore::{Error, Sink, Source, SourceSpec, Unsupported, Update};
+use container_checkpoint::dirty::{DirtyTracking, PageBatch};
+use container_runtime::{ContainerRole, security_context};
+
+use super::memory::{PART_BYTES_MAX, PART_BYTES_MIN, PageBatcher};
+use super::task::DumpCandidate;
+use crate::machine::Machine;
+use crate::transfer::{Outbox, PRE_RESTORE_ARCHIVE};
+
+pub(super) struct PreRestoreSender {
+    pub(super) source: Source,
+    outbox: Outbox,
+}
+
+struct StreamSink<'a> {
+    outbox: &'a Outbox,
+    pages: PageBatcher<'a>,
+    allowance: &'a dyn Fn() -> u64,
+    /// Fault injection, which `verify: contents` must detect.
+    loses_pages: bool,
+}
+
+/// Fails if pre-restore doesn't support the task as it is now. This has no effect on the task.
+pub(super) fn open_source(machine: &Machine, candidate: &DumpCandidate) -> Result<Source> {
+    let bundle = machine.bundle(&candidate.member)?;
+    let tracking = DirtyTracking::detect();
+    ensure!(tracking != DirtyTracking::None, Error::from(Unsupported::Mode));
+    ensure!(bundle.role == ContainerRole::Standalone, Error::from(Unsupported::Sidecars));
+    ensure!(!bundle.has_terminal(), Error::from(Unsupported::Terminal));
+    ensure!(!bundle.delegates_cgroup(), Error::from(Unsupported::Sandbox));
+
+    Ok(Source::new(SourceSpec {
+        container: candidate.spec.clone(),
+        sandbox: security_context(&bundle)?,
+        upper_dir: bundle.upper_dir(),
+        tracking,
+    })?)
+}
+
+impl PreRestoreSender {
+    pub(super) fn new(source: Source, outbox: Outbox) -> Self {
+        Self { source, outbox }
+    }
+
+    pub(super) fn send_while(&mut self, part_bytes: u64, should_continue: &dyn Fn() -> bool) -> Result<()> {
+        let allowance =
+            || if should_continue() { part_bytes.clamp(PART_BYTES_MIN, PART_BYTES_MAX) } else { 0 };
+        let mut sink = StreamSink::new(&self.outbox, &allowance);
+        self.source.send(&mut sink)?;
+        sink.pages.send()
+    }
+
+    /// Sends the last round, and an encoded [`Update::Frozen`].
+    pub(super) fn finish(&mut self, state: &[u8], loses_pages: bool) -> Result<()> {
+        send_update(&self.outbox, state)?;
+
+        let mut sink = StreamSink { loses_pages, ..StreamSink::new(&self.outbox, &|| PART_BYTES_MAX) };
+        self.source.send_frozen(&mut sink)?;
+        sink.pages.send()
+    }
+
+    pub(super) fn abandon(&self) -> Result<()> {
+        send_update(&self.outbox, &Update::Abandon.encode()?)
+    }
+}
+
+impl<'a> StreamSink<'a> {
+    fn new(outbox: &'a Outbox, allowance: &'a dyn Fn() -> u64) -> Self {
+        Self { outbox, pages: PageBatcher::new(outbox, 0), allowance, loses_pages: false }
+    }
+}
+
+impl Sink for StreamSink<'_> {
+    fn update(&mut self, update: &Update) -> Result<(), Error> {
+        self.pages.send().map_err(io::Error::other)?;
+        Ok(send_update(self.outbox, &update.encode()?).map_err(io::Error::other)?)
+    }
+
+    fn pages(&mut self, owner: u32, pages: PageBatch<'_>) -> Result<(), Error> {
+        if std::mem::take(&mut self.loses_pages) {
+            return Ok(());
+        }
+        self.pages.switch_to(owner).map_err(io::Error::other)?;
+        Ok(self.pages.add(pages).map_err(io::Error::other)?)
+    }
+
+    fn allowance(&mut self) -> u64 {
+        (self.allowance)()
+    }
+}
+
+fn send_update(outbox: &Outbox, encoded: &[u8]) -> Result<()> {
+    let mut writer = outbox.archive(PRE_RESTORE_ARCHIVE.to_owned());
+    writer.write_all(encoded)?;
+    writer.finish()
+}
