@@ -72,6 +72,8 @@ pub struct AppFixture<'c> {
     cluster: &'c Cluster,
     task: String,
     migrations: Vec<Migration>,
+    /// The timed migration with the engine `auto`.
+    automatic: Option<Migration>,
     /// The freeze time that a dry run predicted before each timed migration.
     predicted_freezes: Vec<Option<Duration>>,
 }
@@ -202,6 +204,7 @@ impl<'c> AppFixture<'c> {
             cluster,
             task: task.to_owned(),
             migrations: Vec::new(),
+            automatic: None,
             predicted_freezes: Vec::new(),
         })
     }
@@ -241,20 +244,24 @@ impl<'c> AppFixture<'c> {
     }
 
     /// Migrates the application ten times while a client script runs, and returns the client's stdout. Every
-    /// second migration uses `verify: contents`, and only the others are timed.
+    /// second migration uses `verify: contents`, and only the others are timed. Before those ten
+    /// with CRIU come two with the engine `auto`.
     ///
     /// First checks that a dry run, a canceled migration and a checkpoint leave it as it was.
     pub fn migrate_under_load(&mut self, script: &str) -> Result<String> {
         check_no_side_effects(self.cluster, &self.task, &self.free_node()?)?;
 
         let client = self.spawn_client(script)?;
+        self.migrate_once("auto", "contents")?;
+        let automatic = self.migrate_once("auto", "state")?;
+
         let mut predicted_freezes = Vec::new();
         let moves = (0..crate::migration_count(MIGRATIONS)?).map(|number| {
             if number % 2 == 0 {
                 predicted_freezes.push(self.predict_freeze()?);
             }
             let moved = self
-                .migrate_once(if number % 2 == 0 { "state" } else { "contents" })
+                .migrate_once("criu", if number % 2 == 0 { "state" } else { "contents" })
                 .with_context(|| format!("migration {} failed", number + 1));
             std::thread::sleep(PAUSE_BETWEEN_MIGRATIONS);
             moved
@@ -264,6 +271,7 @@ impl<'c> AppFixture<'c> {
         let output = client.stop();
         self.migrations =
             moves.with_context(|| format!("client output: {output:?}"))?.into_iter().step_by(2).collect();
+        self.automatic = Some(automatic);
         self.predicted_freezes = predicted_freezes;
         output
     }
@@ -279,7 +287,7 @@ impl<'c> AppFixture<'c> {
     /// node without a restart.
     pub fn expect_abort(&self) -> Result<String> {
         let before = self.cluster.task(&self.task)?;
-        let migration = self.attempt("state")?;
+        let migration = self.attempt("criu", "state")?;
         ensure!(
             migration.phase == "aborted",
             "expected migration {} to abort, but it completed",
@@ -295,8 +303,8 @@ impl<'c> AppFixture<'c> {
     }
 
     /// Migrates the application to a node other than the client's, and checks that the migration completed.
-    fn migrate_once(&self, verify: &str) -> Result<Migration> {
-        self.check_completed(self.attempt(verify)?)
+    fn migrate_once(&self, engine: &str, verify: &str) -> Result<Migration> {
+        self.check_completed(self.attempt(engine, verify)?)
     }
 
     /// Drains the application's node, and checks that exactly one migration moved the application.
@@ -316,8 +324,12 @@ impl<'c> AppFixture<'c> {
 
     /// Migrates the application to a node other than the client's, and returns the migration whether it
     /// completed or aborted.
-    fn attempt(&self, verify: &str) -> Result<Migration> {
-        let name = self.cluster.migrate_with(&self.task, &self.free_node()?, &["--verify", verify])?;
+    fn attempt(&self, engine: &str, verify: &str) -> Result<Migration> {
+        let name = self.cluster.migrate_with(
+            &self.task,
+            &self.free_node()?,
+            &["--engine", engine, "--verify", verify],
+        )?;
         self.wait_for_migration(&name)
     }
 
@@ -384,6 +396,11 @@ impl<'c> AppFixture<'c> {
             "freeze_p50_ms": freezes.get(freezes.len() / 2),
             "freeze_max_ms": freezes.last(),
             "freeze_percent_of_predicted": Vec::from_iter(self.migrations.iter().zip(&self.predicted_freezes).map(percent)),
+            "auto": self.automatic.as_ref().map(|migration| json!({
+                "engine": migration.engine,
+                "reason": migration.engine_reason,
+                "freeze_ms": migration.freeze_us / 1000,
+            })),
             "memory_mib": memory >> 20,
             "sent_mib": self.migrations.iter().map(|migration| migration.bytes).max().unwrap_or(0) >> 20,
         });

@@ -8,7 +8,7 @@ use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::{manifest, wait};
 use std::time::Duration;
 
-const TASK: &str = "subject-0";
+pub(crate) const TASK: &str = "subject-0";
 
 /// `pause` reports a step to the test, and returns when the test resumes the script. A failed
 /// script doesn't exit, so that its error stays in the log.
@@ -24,10 +24,18 @@ def pause(step):
 ";
 
 /// Runs a script and `body`, then lets the script run to its end.
-fn with_script(name: &str, script: &str, body: fn(&Cluster) -> Result<()>) -> Result<()> {
+pub(crate) fn with_script(name: &str, script: &str, body: fn(&Cluster) -> Result<()>) -> Result<()> {
+    with_manifest(name, &script_manifest(script), body)
+}
+
+pub(crate) fn script_manifest(script: &str) -> String {
+    manifest::python("subject", &format!("{PRELUDE}{script}pause('end')"))
+}
+
+pub(crate) fn with_manifest(name: &str, manifest: &str, body: fn(&Cluster) -> Result<()>) -> Result<()> {
     with_cluster(name, TWO_NODES, |cluster| {
         cluster.import("python")?;
-        cluster.apply(&manifest::python("subject", &format!("{PRELUDE}{script}pause('end')")))?;
+        cluster.apply(manifest)?;
         body(cluster)?;
 
         resume(cluster)?;
@@ -37,7 +45,7 @@ fn with_script(name: &str, script: &str, body: fn(&Cluster) -> Result<()>) -> Re
     })
 }
 
-fn wait_for_step(cluster: &Cluster, step: &str) -> Result<()> {
+pub(crate) fn wait_for_step(cluster: &Cluster, step: &str) -> Result<()> {
     let line = format!("reached {step}");
     let log = wait::until(&line, Duration::from_secs(60), || {
         let log = cluster.ctl(&["logs", TASK])?;
@@ -48,7 +56,7 @@ fn wait_for_step(cluster: &Cluster, step: &str) -> Result<()> {
     Ok(())
 }
 
-fn resume(cluster: &Cluster) -> Result<()> {
+pub(crate) fn resume(cluster: &Cluster) -> Result<()> {
     cluster.ctl(&["exec", TASK, "--", "touch", "/tmp/resume"]).map(drop)
 }
 

@@ -44,6 +44,7 @@ mod operations;
 mod output;
 mod postcopy;
 mod postgres;
+mod pre_restore;
 mod precopy;
 mod preserved_state;
 mod read_only;
