@@ -135,6 +135,7 @@ $(TOOLS)/bin/cargo-deny:
 
 bench: images caddy ## benchmarks against plain CRIU, podman and runc (target/bench/report.json)
 	deploy/host/install-tools.sh runc podman docker-registry dockerd:docker.io dnsmasq:dnsmasq-base etcd:etcd-server etcdctl:etcd-client h2load:nghttp2-client
+	examples/images/build.sh openjdk
 	cargo build --locked --release $(BINARIES)
 	target/release/dray-bench
 	$(MAKE) replay

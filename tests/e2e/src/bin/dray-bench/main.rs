@@ -12,6 +12,7 @@ mod containers;
 mod copies;
 mod dirty_tracking;
 mod drain;
+mod engines;
 mod etcd;
 mod image;
 mod ingress;
@@ -48,8 +49,8 @@ struct Arguments {
     /// cases always complete all runs
     #[arg(long, default_value_t = 180)]
     budget: u64,
-    /// Run only benchmarks whose name contains TEXT: a migration case such as 1GiB.50MBps.1gbit, or tracked,
-    /// resets, containers, replicas, full-node, drain, copies, network, ingress, pulls, scale, api, scrapes or peers
+    /// Run only benchmarks whose name contains TEXT: a migration case such as 1GiB.50MBps.1gbit, or engines,
+    /// tracked, resets, containers, replicas, full-node, drain, copies, network, ingress, pulls, scale, api, scrapes or peers
     #[arg(long, value_name = "TEXT")]
     only: Vec<String>,
     /// Number of containers to run sequentially
@@ -93,6 +94,7 @@ fn run(arguments: &Arguments) -> Result<()> {
         engines = EngineBaselines::measure(arguments.runs.min(MAX_BASELINE_RUNS), &mut report);
     }
     migrations::measure(&plan, &engines, &mut report)?;
+    engines::measure(&plan, &mut report)?;
     if plan.includes("tracked") {
         dirty_tracking::measure(&mut report)?;
     }
