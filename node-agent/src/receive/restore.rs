@@ -148,7 +148,6 @@ impl PreparedRestore {
     pub(crate) async fn restore(&mut self, mut received: ReceivedTask, clock: &mut Stopwatch) -> Result<()> {
         self.on_source_frozen().await?;
         self.register_sidecars(&received.metadata)?;
-        let (target, id) = (&self.target.clone(), &self.id.clone());
 
         let (pid, outgoing) = if received.pre_restore.is_used() {
             self.complete_pre_restore(&mut received).await?
@@ -156,6 +155,8 @@ impl PreparedRestore {
             self.restore_with_criu(&mut received, clock).await?
         };
         clock.lap("restore processes");
+
+        let Self { target, id, .. } = &*self;
         resolve_peers(&target.machine, pid);
         self.continue_totals(received.metadata.totals);
         if let Some(health) = received.metadata.health {
@@ -165,7 +166,7 @@ impl PreparedRestore {
         }
         let incoming = self.incoming.take().context("the task was already restored")?;
         let packets = PacketBuffers { incoming, outgoing, frozen_us: received.metadata.frozen_us };
-        target.lifecycle.packets.put(id, packets);
+        self.target.lifecycle.packets.put(&self.id, packets);
         Ok(())
     }
 
@@ -186,7 +187,9 @@ impl PreparedRestore {
         received: &mut ReceivedTask,
         clock: &mut Stopwatch,
     ) -> Result<(i32, OutgoingBuffer)> {
-        let (target, id) = (&self.target.clone(), &self.id.clone());
+        let target = &self.target.clone();
+        let id = &self.id.clone();
+
         if !received.memory.is_empty() {
             target.node.send_event(id, InstanceEvent::Filling).await;
         }

@@ -7,7 +7,7 @@
 
 use super::MigrationSource;
 use super::engine::EngineChoice;
-use super::task::DumpCandidate;
+use super::task::{DumpCandidate, blocks};
 use crate::machine::Machine;
 use agent_core::{InstanceEvent, StatusReports};
 use anyhow::Result;
@@ -183,7 +183,7 @@ fn find_blockers(
         let is_plain = matches!(policy.mode, MigrationMode::Auto | MigrationMode::PreCopy)
             && policy.on_timeout != OnTimeout::PostCopy;
         match EngineChoice::new(machine, &candidate, policy.engine, is_plain) {
-            EngineChoice::PreRestore(_) => blockers.retain(|blocker| !blocker.only_blocks_criu()),
+            EngineChoice::PreRestore(_) => blockers.retain(|blocker| blocks(blocker, policy.engine)),
             EngineChoice::Unsupported(cause) if is_forced => return Err(cause),
             EngineChoice::Unsupported(_) | EngineChoice::Criu => {}
         }
