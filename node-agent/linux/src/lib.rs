@@ -3,6 +3,7 @@
 
 pub mod bpf;
 pub mod cgroup;
+pub mod checksum;
 pub mod clock;
 pub mod error;
 pub mod file;

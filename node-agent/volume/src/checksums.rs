@@ -3,6 +3,7 @@
 //!
 //! A checksum list starts with the chunk size, which depends on the image's size: scattered writes to a small
 //! volume invalidate little data, and the list of a large volume still fits into one message.
+//! The seed of its [`ChecksumKey`] comes second.
 //!
 //! Holes are distinct from zeroes, so a copy that has zeroes where the source has a hole differs from it. The
 //! checksum of a hole is zero.
@@ -11,7 +12,7 @@ use std::fs::File;
 use std::ops::Range;
 use std::path::Path;
 
-use twox_hash::XxHash3_64;
+use dray_linux::checksum::ChecksumKey;
 
 use crate::blocks::{BLOCK_BYTES, BlockSet, to_usize};
 use crate::error::VolumeIoError;
@@ -31,6 +32,7 @@ const UNKNOWN: u64 = u64::MAX;
 /// known checksum and is resent.
 #[derive(Debug, Default)]
 pub(crate) struct SentChecksums {
+    key: ChecksumKey,
     chunk_bytes: u64,
     sums: Vec<u64>,
     /// The offset in the disk image at which the last sent record ended, and the running checksum of the
@@ -41,13 +43,13 @@ pub(crate) struct SentChecksums {
 impl SentChecksums {
     /// Starts from the checksum list that the receiver reported for its copy of the volume.
     pub(crate) fn from_list(list: &[u64]) -> Self {
-        let Some((&chunk_bytes, sums)) = list.split_first() else { return Self::default() };
-        Self { chunk_bytes, sums: sums.to_vec(), partial: None }
+        let &[chunk_bytes, seed, ref sums @ ..] = list else { return Self::default() };
+        Self { key: ChecksumKey::from_seed(seed), chunk_bytes, sums: sums.to_vec(), partial: None }
     }
 
     /// Returns the checksum list in the format that [`matching_ranges`] takes.
     pub(crate) fn list(&self) -> Vec<u64> {
-        [&[self.chunk_bytes], &self.sums[..]].concat()
+        [&[self.chunk_bytes, self.key.seed()], &self.sums[..]].concat()
     }
 
     /// Tracks, on the sending node, how a message of the volume stream changes the receiver's copy. Each
@@ -79,19 +81,19 @@ impl SentChecksums {
             let continued = self.partial.filter(|(last_end, _)| *last_end == at).map(|(_, sum)| sum);
             let before = if at == part_start { Some(0) } else { continued };
             let here = data.map(|data| &data[to_usize(at - range.start)..to_usize(end - range.start)]);
-            let sum = before.map(|sum| here.map_or(sum, |here| chain(sum, at, here)));
+            let sum = before.map(|sum| here.map_or(sum, |here| self.key.chain(sum, at, here)));
             self.sums[to_usize(part)] = sum.filter(|_| end == part_end).unwrap_or(UNKNOWN);
             (self.partial, at) = (sum.map(|sum| (end, sum)), end);
         }
     }
 }
 
-/// Computes the checksum list of a volume's disk image: the chunk size, followed by one checksum per chunk.
+/// Computes the checksum list of a volume's disk image: the chunk size, a new key, and one checksum per chunk.
 pub(crate) fn checksum_list(image: &File, path: &Path, size_bytes: u64) -> Result<Vec<u64>, VolumeIoError> {
     let part_bytes = chunk_bytes(size_bytes);
-    let mut list = checksum_chunks(image, path, size_bytes, part_bytes)?;
-    list.insert(0, part_bytes);
-    Ok(list)
+    let key = ChecksumKey::default();
+    let sums = checksum_chunks(image, path, size_bytes, part_bytes, &key)?;
+    Ok([&[part_bytes, key.seed()], &sums[..]].concat())
 }
 
 /// Returns the byte ranges in which a volume's disk image matches the checksum list `list`. The list comes
@@ -102,12 +104,12 @@ pub(crate) fn matching_ranges(
     size_bytes: u64,
     list: &[u64],
 ) -> Result<Vec<Range<u64>>, VolumeIoError> {
-    let Some((&part_bytes, others)) = list.split_first() else { return Ok(Vec::new()) };
+    let &[part_bytes, seed, ref others @ ..] = list else { return Ok(Vec::new()) };
     if !part_bytes.is_power_of_two() || part_bytes < BLOCK_BYTES {
         return Ok(Vec::new());
     }
     let size_bytes = size_bytes.min(part_bytes.saturating_mul(others.len() as u64));
-    let sums = checksum_chunks(image, path, size_bytes, part_bytes)?;
+    let sums = checksum_chunks(image, path, size_bytes, part_bytes, &ChecksumKey::from_seed(seed))?;
     Ok(matching_chunks(&sums, others, part_bytes))
 }
 
@@ -129,6 +131,7 @@ fn checksum_chunks(
     path: &Path,
     size_bytes: u64,
     part_bytes: u64,
+    key: &ChecksumKey,
 ) -> Result<Vec<u64>, VolumeIoError> {
     drop_page_cache(image, path, None)?;
     let mut sums = vec![0; to_usize(size_bytes.div_ceil(part_bytes))];
@@ -137,26 +140,21 @@ fn checksum_chunks(
     let mut reader = ImageReader::new(image, path, size_bytes);
     while let Some(record) = reader.next(&blocks)? {
         if let StreamRecord::Data { offset, data } = record {
-            add(&mut sums, part_bytes, offset, data);
+            add(key, &mut sums, part_bytes, offset, data);
         }
     }
     Ok(sums)
 }
 
 /// Feeds data at `offset` of a disk image into the checksums of all chunks that it overlaps.
-fn add(sums: &mut [u64], part_bytes: u64, mut offset: u64, mut data: &[u8]) {
+fn add(key: &ChecksumKey, sums: &mut [u64], part_bytes: u64, mut offset: u64, mut data: &[u8]) {
     while !data.is_empty() {
         let left_bytes = part_bytes - offset % part_bytes;
         let (here, rest) = data.split_at(data.len().min(to_usize(left_bytes)));
         let sum = &mut sums[to_usize(offset / part_bytes)];
-        *sum = chain(*sum, offset, here);
+        *sum = key.chain(*sum, offset, here);
         (offset, data) = (offset + here.len() as u64, rest);
     }
-}
-
-/// Extends a chunk's running checksum with more data.
-fn chain(sum: u64, offset: u64, data: &[u8]) -> u64 {
-    XxHash3_64::oneshot_with_seed(XxHash3_64::oneshot_with_seed(sum, &offset.to_le_bytes()), data)
 }
 
 #[cfg(test)]
@@ -212,8 +210,11 @@ mod tests {
             sent.update(record);
         }
         let mut expected = [0; 4];
-        add(&mut expected, 16384, 20480, ones);
-        assert_eq!(sent.list()[..7], [16384, UNKNOWN, expected[1], expected[2], 0, UNKNOWN, 0]);
+        add(&sent.key, &mut expected, 16384, 20480, ones);
+        assert_eq!(
+            sent.list()[..8],
+            [16384, sent.key.seed(), UNKNOWN, expected[1], expected[2], 0, UNKNOWN, 0]
+        );
         sent.update(StreamRecord::Start { round: 1, size_bytes: 2 * size_bytes });
         assert!(
             sent.sums.iter().all(|sum| *sum == UNKNOWN),
@@ -227,12 +228,12 @@ mod tests {
         let same = |list: &[u64]| matching_ranges(&image, Path::new("image"), SIZE, list).unwrap().len();
         for (list, expected) in [
             (&[][..], 0),
-            (&[0, 0], 0),
-            (&[5000, 0], 0),
+            (&[0, 9, 0], 0),
+            (&[5000, 9, 0], 0),
             (&[4096], 0),
-            (&[4096, 0, 7], 1),
-            (&[1 << 63, 0, 0, 0], 1),
-            (&[MIB, 0, 0, 0, 0, 0, 0], 4),
+            (&[4096, 9, 0, 7], 1),
+            (&[1 << 63, 9, 0, 0, 0], 1),
+            (&[MIB, 9, 0, 0, 0, 0, 0, 0], 4),
         ] {
             assert_eq!(same(list), expected, "{list:?}");
         }

@@ -5,9 +5,11 @@
 //! entirely a hole has none. Both the source, which reads pieces, and the target, which receives them, can
 //! therefore compute it, and a hole is distinct from written zeros. Checksums are 64-bit XXH3, so an
 //! accidental collision has a negligible probability of 2^-64.
+//! A crafted one is easy, so the source decides what to send by a second checksum, which is keyed.
 
 use std::ops::Range;
 
+use dray_linux::checksum::ChecksumKey;
 use twox_hash::XxHash3_64;
 
 use crate::record::BLOCK_BYTES;
@@ -19,14 +21,21 @@ const BLOCK_BYTES_MIN: u64 = 16 << 10;
 /// Approximate number of checksummed blocks per file. Larger files get larger blocks.
 const BLOCKS_PER_FILE: u64 = 16 << 10;
 
-/// The block checksums of one file. Takes 16 bytes of memory per non-hole block, at most 0.1% of the content
+/// The block checksums of one file. Takes 24 bytes of memory per non-hole block, at most 0.2% of the content
 /// size.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct BlockChecksums {
     /// The block size, a power of two that divides [`BLOCK_BYTES`].
     bytes: u32,
     /// Pairs of block index and checksum, sorted by index.
-    sums: Vec<(u64, u64)>,
+    sums: Vec<(u64, BlockChecksum)>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct BlockChecksum {
+    shared: u64,
+    /// Zero on the target.
+    keyed: u64,
 }
 
 impl BlockChecksums {
@@ -60,12 +69,30 @@ impl BlockChecksums {
         begin..begin.saturating_add(u64::from(self.bytes))
     }
 
-    pub(super) fn get(&self, number: u64) -> Option<u64> {
+    pub(super) fn has_data(&self, number: u64) -> bool {
+        self.find(number).is_ok()
+    }
+
+    /// Records the pieces that the source has read of a block, by offset. Returns whether the block has changed.
+    pub(super) fn replace(&mut self, number: u64, pieces: &[(u64, &[u8])]) -> bool {
+        let key = ChecksumKey::of_this_process();
+        let keyed =
+            pieces.iter().map(|(offset, piece)| key.chain(0, *offset, piece)).reduce(u64::wrapping_add);
+        if keyed == self.get(number).map(|sum| sum.keyed) {
+            return false;
+        }
+
+        let shared = pieces.iter().map(|(offset, piece)| checksum(*offset, piece)).fold(0, u64::wrapping_add);
+        self.set(number, keyed.map(|keyed| BlockChecksum { shared, keyed }));
+        true
+    }
+
+    fn get(&self, number: u64) -> Option<BlockChecksum> {
         let at = self.find(number).ok()?;
         self.sums.get(at).map(|(_, sum)| *sum)
     }
 
-    pub(super) fn set(&mut self, number: u64, sum: Option<u64>) {
+    fn set(&mut self, number: u64, sum: Option<BlockChecksum>) {
         match (self.find(number), sum) {
             (Ok(at), Some(sum)) => self.sums[at].1 = sum,
             (Err(at), Some(sum)) => self.sums.insert(at, (number, sum)),
@@ -79,8 +106,8 @@ impl BlockChecksums {
     /// Adds the checksum of a data extent to the checksum of the file block that contains it.
     pub(super) fn add(&mut self, offset: u64, piece: &[u8]) {
         let number = self.index_of(offset);
-        let sum = self.get(number).unwrap_or(0).wrapping_add(checksum(offset, piece));
-        self.set(number, Some(sum));
+        let shared = self.get(number).unwrap_or_default().shared.wrapping_add(checksum(offset, piece));
+        self.set(number, Some(BlockChecksum { shared, keyed: 0 }));
     }
 
     /// Removes the checksums of the given file blocks. Returns the byte range spanning the blocks that had
@@ -103,7 +130,7 @@ impl BlockChecksums {
     pub(super) fn bytes(&self) -> Vec<u8> {
         self.sums
             .iter()
-            .flat_map(|(number, sum)| [number.to_le_bytes(), sum.to_le_bytes()])
+            .flat_map(|(number, sum)| [number.to_le_bytes(), sum.shared.to_le_bytes()])
             .flatten()
             .collect()
     }
@@ -114,7 +141,7 @@ impl BlockChecksums {
 }
 
 /// Returns the checksum of a data extent, seeded with its offset in the file.
-pub(super) fn checksum(offset: u64, piece: &[u8]) -> u64 {
+fn checksum(offset: u64, piece: &[u8]) -> u64 {
     XxHash3_64::oneshot_with_seed(offset, piece)
 }
 
@@ -149,13 +176,30 @@ mod tests {
     #[test]
     fn clear_returns_removed_range() {
         let mut blocks = BlockChecksums::for_file_size(0);
-        [1, 5, 9].into_iter().for_each(|number| blocks.set(number, Some(number)));
+        [1, 5, 9].into_iter().for_each(|number| blocks.add(number * 16_384, b"x"));
         assert_eq!(blocks.clear(2..5), None);
         assert_eq!(blocks.clear(0..6), Some(16_384..6 * 16_384));
         assert_eq!(blocks.clear(2..2), None);
         blocks.truncate(9 * 16_384 + 1);
-        assert_eq!(blocks.get(9), Some(9));
+        assert!(blocks.has_data(9));
         blocks.truncate(9 * 16_384);
         assert_eq!(blocks.get(9), None);
+    }
+
+    #[test]
+    fn crafted_change_is_sent() {
+        let [before, after] = [[100, 0], [1, 99]].map(|[first, second]| {
+            let mut words = [0_u32; 1024];
+            words[..2].copy_from_slice(&[0x396c_feb8, first]);
+            words[16..18].copy_from_slice(&[0x2c81_017c, second]);
+            words.map(u32::to_le_bytes).concat()
+        });
+        assert_eq!(checksum(0, &before), checksum(0, &after));
+
+        let mut blocks = BlockChecksums::for_file_size(0);
+        assert_eq!(
+            [&before, &after, &after].map(|data| blocks.replace(0, &[(0, data)])),
+            [true, true, false]
+        );
     }
 }

@@ -7,7 +7,7 @@ use std::os::fd::OwnedFd;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::{Errno, pread};
 
-use crate::blocks::{BlockChecksums, checksum};
+use crate::blocks::BlockChecksums;
 use crate::frame::FrameError;
 use crate::record::{BLOCK_BYTES, Block, Hole, TreeRecord};
 
@@ -147,12 +147,11 @@ impl FileDiff<'_> {
             let block = clipped(&self.blocks.range(number), &window);
             let pieces = pieces.iter().map(|piece| clipped(piece, &block)).filter(|piece| !piece.is_empty());
             let pieces: Vec<_> = pieces.collect();
-            let sums = pieces.iter().map(|piece| checksum(piece.start, &self.buffer[bytes(piece)]));
-            let sum = sums.reduce(u64::wrapping_add);
-            let had = self.blocks.get(number);
-            if sum != had {
-                runs.block(&block, &pieces, had.is_some());
-                self.blocks.set(number, sum);
+            let contents: Vec<_> =
+                pieces.iter().map(|piece| (piece.start, &self.buffer[bytes(piece)])).collect();
+            let had_data = self.blocks.has_data(number);
+            if self.blocks.replace(number, &contents) {
+                runs.block(&block, &pieces, had_data);
             }
         }
         runs.0.iter().try_for_each(|run| match run {

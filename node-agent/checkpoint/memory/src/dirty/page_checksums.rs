@@ -1,11 +1,10 @@
 //! Detects changed pages by checksum, for memory in which the kernel doesn't track writes.
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher, RandomState};
-use std::sync::{LazyLock, OnceLock};
+use std::sync::OnceLock;
 
+use dray_linux::checksum::ChecksumKey;
 use std::convert::Infallible;
-use twox_hash::XxHash3_64;
 
 use super::read::{PageBatch, read_pages};
 use checkpoint_process::ranges::{PAGE, Ranges, Span};
@@ -61,16 +60,9 @@ fn addresses(pages: &Ranges) -> impl Iterator<Item = u64> {
     pages.iter().flat_map(|span| (span.start..span.end).step_by(PAGE))
 }
 
-/// Returns the checksum of a page, which only this process can compute. With XXH3's default secret,
-/// whoever controls 16 bytes of a page could change them unnoticed.
+/// Returns the checksum of a page, which only this process can compute.
 pub fn page_checksum(page: &[u8]) -> u64 {
-    static SECRET: LazyLock<[[u8; 8]; 24]> = LazyLock::new(|| {
-        let random = RandomState::new();
-        std::array::from_fn(|index| random.hash_one(index).to_ne_bytes())
-    });
-
-    XxHash3_64::oneshot_with_secret(SECRET.as_flattened(), page)
-        .unwrap_or_else(|_| unreachable!("the secret is long enough"))
+    ChecksumKey::of_this_process().checksum(page)
 }
 
 /// Returns the checksum of a zero page, which also represents a page that the migration's target node doesn't
@@ -110,19 +102,5 @@ mod tests {
         memory[offset + PAGE] = 3;
         memory[offset + 2 * PAGE] = 1;
         assert_eq!(sums.changed(own, &all), here(1).union(&here(2)));
-    }
-
-    #[test]
-    fn crafted_change_is_noticed() {
-        // These two words cancel the default secret, after which only the sum of their neighbors counts.
-        let [before, after] = [[100, 0], [1, 99]].map(|[first, second]| {
-            let mut words = [0_u32; PAGE / 4];
-            words[..2].copy_from_slice(&[0x396c_feb8, first]);
-            words[16..18].copy_from_slice(&[0x2c81_017c, second]);
-            words.map(u32::to_le_bytes).concat()
-        });
-
-        assert_eq!(XxHash3_64::oneshot(&before), XxHash3_64::oneshot(&after));
-        assert_ne!(page_checksum(&before), page_checksum(&after));
     }
 }
