@@ -74,12 +74,13 @@ fn descriptors(pid: i32) -> impl Iterator<Item = fs::DirEntry> {
     fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten()
 }
 
-/// Returns the device, inode and path of each file that a migration recreates for one container: open pipes and
-/// deleted files, and mapped memfds.
+/// Returns the device, inode and path of each file that a migration recreates for one container: pipes, and open
+/// or mapped files without a name. System V segments belong to the whole task.
 fn copied_by_criu(pid: i32) -> impl Iterator<Item = ((u64, u64), PathBuf)> {
     let maps = bounded::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
-    let memfds = maps.lines().filter_map(MapsLine::parse).filter(|line| line.name.starts_with("/memfd:"));
-    let mapped: Vec<PathBuf> = memfds.map(|line| map_files_path(pid, line.span)).collect();
+    let is_unnamed = |name: &str| name.ends_with(" (deleted)") && !name.starts_with("/SYSV");
+    let unnamed = maps.lines().filter_map(MapsLine::parse).filter(|line| is_unnamed(line.name));
+    let mapped: Vec<PathBuf> = unnamed.map(|line| map_files_path(pid, line.span)).collect();
     descriptors(pid).map(|fd| fd.path()).chain(mapped).filter_map(|path| {
         let is_copied =
             |file: &fs::Metadata| file.file_type().is_fifo() || (file.is_file() && file.nlink() == 0);
@@ -101,5 +102,15 @@ mod tests {
             MappedFile::new(memfd_create("only-mapped", MemfdFlags::CLOEXEC).unwrap().as_fd(), 1).unwrap();
         let mut copied = copied_by_criu(std::process::id().cast_signed());
         assert!(copied.any(|(_, path)| path.as_os_str() == "/memfd:only-mapped (deleted)"));
+    }
+
+    #[test]
+    fn deleted_file_that_is_only_mapped_cannot_be_shared_either() {
+        let file = tempfile::tempfile().unwrap();
+        let inode = file.metadata().unwrap().ino();
+        let _mapped = MappedFile::new(file.as_fd(), 1).unwrap();
+        drop(file);
+
+        assert!(copied_by_criu(std::process::id().cast_signed()).any(|((_, found), _)| found == inode));
     }
 }
