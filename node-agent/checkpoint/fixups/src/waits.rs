@@ -146,8 +146,10 @@ impl InterruptedCall {
         const HAS_REMAINDER: u64 = 1;
 
         let [first, second, third, fourth] = self.arguments;
+        // Without descriptors or a timeout, a continued poll looks like a sleep.
+        let is_distinct = second > 0 || self.saved[1] == HAS_TIMEOUT || self.number == libc::SYS_poll;
         let is_poll =
-            second > 0 && [self.saved[0], self.saved[1] & !HAS_TIMEOUT] == [first, second & 0xffff_ffff];
+            is_distinct && [self.saved[0], self.saved[1] & !HAS_TIMEOUT] == [first, second & 0xffff_ffff];
         let is_futex = self.saved[0] == first
             && self.saved[1] << 32 == third << 32
             && self.saved[1] >> 32 > 1
