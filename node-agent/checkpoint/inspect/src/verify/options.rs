@@ -166,15 +166,10 @@ impl<'a> Socket<'a> {
     /// Returns the options that a new socket needs to become like this one, in order.
     pub fn options(&self) -> Vec<SocketOption> {
         let mut options = Vec::new();
-        for &OptionGroup { level, options: specs, .. } in all_groups().filter(|group| (group.applies)(self)) {
-            for &spec @ (_, number, usual) in specs {
-                // An error means that the socket or the kernel doesn't support the option.
-                if let Ok(value) = read(self.fd, level, spec)
-                    && value != usual
-                {
-                    let value = value.into_iter().flat_map(i32::to_ne_bytes).collect();
-                    options.push(SocketOption { level, number, value });
-                }
+        for group in all_groups().filter(|group| (group.applies)(self)) {
+            for ((_, number, _), value) in unusual(self.fd, group) {
+                let value = value.into_iter().flat_map(i32::to_ne_bytes).collect();
+                options.push(SocketOption { level: group.level, number, value });
             }
         }
 
@@ -224,12 +219,16 @@ pub(super) fn record(socket: &Socket<'_>, subject: FactSubject, side: Side, into
 }
 
 fn record_group(fd: BorrowedFd<'_>, group: &OptionGroup, subject: FactSubject, into: &mut Snapshot) {
-    for &spec @ (name, _, usual) in group.options {
-        // An error means that the socket or the kernel doesn't support the option.
-        if let Some(value) = read(fd, group.level, spec).ok().filter(|value| value != usual) {
-            into.record(Row::SocketOptions, subject, name, join_values(value));
-        }
+    for ((name, ..), value) in unusual(fd, group) {
+        into.record(Row::SocketOptions, subject, name, join_values(value));
     }
+}
+
+/// Reads the options that aren't at their defaults. An error means that the socket or the kernel lacks one.
+fn unusual(fd: BorrowedFd<'_>, group: &OptionGroup) -> impl Iterator<Item = (OptionSpec, Vec<i32>)> {
+    let values =
+        group.options.iter().filter_map(move |&spec| Some((spec, read(fd, group.level, spec).ok()?)));
+    values.filter(|((_, _, usual), value)| value != usual)
 }
 
 /// Reapplies a socket option, unless CRIU has already restored it.
