@@ -121,7 +121,9 @@ impl PostgresClient for Pgbench<'_> {
 /// Starts the workloads and their clients, calls `reboot`, and fails if a client has noticed more than a pause.
 pub fn check(site: &dyn Site, load: Load, reboot: impl FnOnce() -> Result<()>) -> Result<Report> {
     let (address, pgbench) = (deploy(site, load)?, Pgbench(site));
-    let (ca, websockets) = (site.clusterctl(&["ingress", "ca"], "")?, load.websockets.to_string());
+    // A busy emulated machine may be too slow for the clocks of the idle ones.
+    let ca = wait::until("the ingress's CA", TIMEOUT, || site.clusterctl(&["ingress", "ca"], "").map(Some))?;
+    let websockets = load.websockets.to_string();
     let outside = site.script(CALLED, &[])?;
     let web = site.script(shop::CLIENTS, &[&address, HOST, &ca, &websockets, "4", "0"])?;
     wait::until_ok("pgbench to start", TIMEOUT, || pgbench.shell("test -e /tmp/said").map(drop))?;
