@@ -11,8 +11,8 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use container_checkpoint::dirty::MountPoints;
 use container_checkpoint::preflight::{
     Blocker, PreflightError, PreflightReport, TargetRequirements, check_memory_limit, confirm_blockers,
-    confirm_shared_locks, find_shared_locks, find_shared_open_file, have_unix_connection, inspect,
-    inspect_frozen, inspect_passively, quick_inspect, summarize, wait_for_aio,
+    confirm_shared_locks, find_overwritten_mapping, find_shared_locks, find_shared_open_file,
+    have_unix_connection, inspect, inspect_frozen, inspect_passively, quick_inspect, summarize, wait_for_aio,
 };
 use container_checkpoint::{DumpSpec, Freezer, SharedNamespaces, watches};
 use container_runtime::{Adopted, Container, MountBacking, ShimState};
@@ -221,6 +221,7 @@ impl DumpCandidate {
         let watches =
             dangling_watches(machine, id, &spec).context("failed to inspect the inotify watches")?;
         report.blockers.extend(watches);
+        report.blockers.extend(find_overwritten_mapping(&spec, &machine.bundle(id)?.upper_dir())?);
 
         Ok(DumpCandidate {
             container,
@@ -296,6 +297,15 @@ impl DumpCandidate {
     /// Fails if the frozen containers hold a lock that other nodes can see.
     pub(super) fn check_shared_locks(&self) -> Result<()> {
         self.all().try_for_each(|one| ensure_no_blockers(&find_shared_locks(&one.spec, &one.shared_mounts)?))
+    }
+
+    /// Fails if the task has overwritten a mapped file since its inspection.
+    pub(super) fn check_mapped_files(&self, machine: &Machine) -> Result<()> {
+        for one in self.all() {
+            let blocker = find_overwritten_mapping(&one.spec, &machine.bundle(&one.member)?.upper_dir())?;
+            ensure_no_blockers(blocker.as_slice())?;
+        }
+        Ok(())
     }
 
     /// Fails if the containers were frozen in a transient state that must not be dumped.

@@ -22,6 +22,7 @@ mod frozen;
 mod hidden;
 mod memory_limit;
 mod multi_container;
+mod overwritten;
 mod report;
 mod sensitive;
 mod shared_locks;
@@ -44,6 +45,7 @@ pub use frozen::{inspect_frozen, inspect_seized};
 pub use hidden::wait_for_aio;
 pub use memory_limit::{anonymous_bytes, check_memory_limit, copy_fits};
 pub use multi_container::{find_shared_open_file, have_unix_connection};
+pub use overwritten::{find_overwritten_mapping, is_overwritten, maps_other_version};
 pub use report::{
     Blocker, Name, PreflightReport, ProcessCondition, TRANSIENT_BLOCKER_TIMEOUT, TargetResource,
     UnsupportedObject, summarize,

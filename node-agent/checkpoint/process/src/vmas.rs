@@ -42,9 +42,21 @@ pub fn list(pid: i32) -> io::Result<Vec<Vma>> {
     walker().ok_or_else(|| io::Error::from(io::ErrorKind::Unsupported))?.walk(pid)
 }
 
+/// Lists the mappings that have a file, even on a kernel whose flags aren't understood.
+pub fn list_files(pid: i32) -> io::Result<Vec<Vma>> {
+    let mut mappings = untested_walker().ok_or(io::ErrorKind::Unsupported)?.walk(pid)?;
+    mappings.retain(|mapping| mapping.file != 0);
+    Ok(mappings)
+}
+
 fn walker() -> Option<&'static VmaWalker> {
+    static HAS_PASSED: OnceLock<bool> = OnceLock::new();
+    untested_walker().filter(|walker| *HAS_PASSED.get_or_init(|| self_test(walker).unwrap_or(false)))
+}
+
+fn untested_walker() -> Option<&'static VmaWalker> {
     static WALKER: OnceLock<Option<VmaWalker>> = OnceLock::new();
-    WALKER.get_or_init(|| VmaWalker::load().filter(|walker| self_test(walker).unwrap_or(false))).as_ref()
+    WALKER.get_or_init(VmaWalker::load).as_ref()
 }
 
 fn compose(pid: i32, walker: &VmaWalker) -> io::Result<String> {

@@ -61,7 +61,7 @@ impl FreezeEngine for CriuEngine {
 
         let excluded = self.memory.as_ref().map(|memory| memory.excluded(&scans)).unwrap_or_default();
         let trackers = Arc::new(Mutex::new(self.memory));
-        let memory = send_memory(trackers.clone(), scans, self.postcopy_threshold_bytes);
+        let memory = send_memory(freeze, trackers.clone(), scans, self.postcopy_threshold_bytes);
 
         let mut held = HeldProcesses::new(trackers);
         let criu = stopped.dump(&excluded)?;
@@ -88,12 +88,18 @@ impl From<CriuEngine> for Engine {
     }
 }
 
+/// Works while CRIU dumps.
 fn send_memory(
+    freeze: &Freeze,
     memory: Arc<Mutex<Option<MemorySender>>>,
     scans: Scans,
     postcopy_threshold_bytes: Option<u64>,
 ) -> JoinHandle<Result<u64>> {
+    let candidate = freeze.candidate.clone();
+    let machine = freeze.source.machine.clone();
     spawn_blocking(move || {
+        candidate.check_mapped_files(&machine)?;
+
         let Some(memory) = &mut *memory.lock() else { return Ok(0) };
         memory.finish(scans, postcopy_threshold_bytes)?;
         Ok(memory.bytes())

@@ -107,6 +107,11 @@ pub enum Blocker {
         /// The file's path before it was replaced or deleted.
         path: PathBuf,
     },
+    /// A process still sees the image's version of a mapped file.
+    #[error(
+        "{process} has the image's {path} mapped into memory, which has been overwritten since: restart the process, and replace such files by renaming"
+    )]
+    Overwritten { process: Name, path: PathBuf },
     /// The peer of a Unix socket is outside the container.
     #[error("{process} has a Unix socket (fd {fd}, {}) whose peer is outside the container: close the connection, or use TCP instead", address.as_deref().unwrap_or("unnamed"))]
     OutsidePeer {

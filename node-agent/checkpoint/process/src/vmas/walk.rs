@@ -6,8 +6,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use super::btf::BtfTypes;
 use dray_linux::bpf::{self, IteratorScope, SEQ_WRITE, insn};
 
-/// Size of the record that the BPF program writes per mapping: five 64-bit words.
-const RECORD_BYTES: usize = 40;
+/// Size of the record that the BPF program writes per mapping: six 64-bit words.
+const RECORD_BYTES: usize = 48;
 
 /// Buffer size for reading memory mappings from the BPF iterator. Kept small because the kernel fills the
 /// rest of the last read by repeating the final mapping, which takes time.
@@ -26,6 +26,8 @@ pub struct Vma {
     pub offset_pages: u64,
     /// The address of the mapped file's `dentry`, which all mappings of one path share. Zero for anonymous memory.
     pub path: u64,
+    /// The address of the `struct file`. On overlayfs, its inode is that of a layer.
+    pub file: u64,
 }
 
 impl Vma {
@@ -67,38 +69,39 @@ impl VmaWalker {
 
 fn mapping(record: &[u8; RECORD_BYTES]) -> Vma {
     let (words, _) = record.as_chunks::<8>();
-    let [start, end, flags, offset_pages, path] =
-        [0, 1, 2, 3, 4].map(|at: usize| u64::from_ne_bytes(words[at]));
-    Vma { start, end, flags, offset_pages, path }
+    let [start, end, flags, offset_pages, file, path] =
+        [0, 1, 2, 3, 4, 5].map(|at: usize| u64::from_ne_bytes(words[at]));
+    Vma { start, end, flags, offset_pages, path, file }
 }
 
 /// Builds the BPF iterator program that emits one record per memory mapping:
-/// `if (vma) seq_write(meta->seq, {four members of vma, vma->vm_file ? its dentry : 0})`. The context holds
+/// `if (vma) seq_write(meta->seq, {five members of vma, vma->vm_file ? its dentry : 0})`. The context holds
 /// pointers to `meta`, the task and the VMA; `seq` is the first member of `meta`.
-fn program([start, end, flags, offset]: [i16; 4], file: i16, dentry: i16) -> [u64; 23] {
+fn program([start, end, flags, offset]: [i16; 4], file: i16, dentry: i16) -> [u64; 24] {
     use bpf::code::{ADD, CALL, EXIT, IF_EQUAL, LOAD, MOVE, SET, STORE};
     const STACK: u8 = 10;
     [
         insn(MOVE, 6, 1, 0, 0),
         insn(LOAD, 7, 6, 16, 0),
-        insn(IF_EQUAL, 7, 0, 18, 0),
+        insn(IF_EQUAL, 7, 0, 19, 0),
         insn(LOAD, 1, 7, start, 0),
-        insn(STORE, STACK, 1, -40, 0),
+        insn(STORE, STACK, 1, -48, 0),
         insn(LOAD, 1, 7, end, 0),
-        insn(STORE, STACK, 1, -32, 0),
+        insn(STORE, STACK, 1, -40, 0),
         insn(LOAD, 1, 7, flags, 0),
-        insn(STORE, STACK, 1, -24, 0),
+        insn(STORE, STACK, 1, -32, 0),
         insn(LOAD, 1, 7, offset, 0),
-        insn(STORE, STACK, 1, -16, 0),
+        insn(STORE, STACK, 1, -24, 0),
         insn(LOAD, 1, 7, file, 0),
+        insn(STORE, STACK, 1, -16, 0),
         insn(IF_EQUAL, 1, 0, 1, 0),
         insn(LOAD, 1, 1, dentry, 0),
         insn(STORE, STACK, 1, -8, 0),
         insn(LOAD, 1, 6, 0, 0),
         insn(LOAD, 1, 1, 0, 0),
         insn(MOVE, 2, STACK, 0, 0),
-        insn(ADD, 2, 0, 0, -40),
-        insn(SET, 3, 0, 0, 40),
+        insn(ADD, 2, 0, 0, -48),
+        insn(SET, 3, 0, 0, 48),
         insn(CALL, 0, 0, 0, SEQ_WRITE),
         insn(SET, 0, 0, 0, 0),
         insn(EXIT, 0, 0, 0, 0),

@@ -71,7 +71,7 @@ impl FileNameCache {
     fn name(&self, listed: &[vmas::Vma], dir: &ProcDir) -> io::Result<Vec<Mapping>> {
         let (mut names, compared) =
             (self.0.lock().unwrap_or_else(PoisonError::into_inner), bits(COMPARED_FLAGS));
-        let named = |&vmas::Vma { start, end, flags, offset_pages, path }: &vmas::Vma| {
+        let named = |&vmas::Vma { start, end, flags, offset_pages, path, .. }: &vmas::Vma| {
             if path != 0 && !names.contains_key(&path) {
                 let (name, stat) = dir.mapped(&format!("map_files/{start:x}-{end:x}"))?;
                 names.insert(path, (base_name(&name).into(), stat));
@@ -110,7 +110,7 @@ fn parse(smaps: &str) -> Vec<vmas::Vma> {
     let vma = |(line, flags): (MapsLine<'_>, u64)| {
         let Span { start, end } = line.span;
         let path = if line.has_file() { end } else { 0 };
-        vmas::Vma { start, end, flags, offset_pages: line.offset / PAGE_BYTES, path }
+        vmas::Vma { start, end, flags, offset_pages: line.offset / PAGE_BYTES, path, file: 0 }
     };
     let flags = smaps.lines().filter_map(|line| line.strip_prefix("VmFlags:")).map(bits);
     let all = smaps.lines().filter_map(MapsLine::parse).zip(flags).map(vma);

@@ -1,0 +1,72 @@
+//! Finds mapped files of the image that have been overwritten since.
+//!
+//! Such a mapping keeps showing the image's bytes ("Non-standard behavior" in the kernel's
+//! overlayfs.rst). After a migration it would show the new ones, in the middle of running code.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::{fs, io};
+
+use checkpoint_process::kernel::KernelStruct;
+use checkpoint_process::maps::map_files_path;
+use checkpoint_process::ranges::Span;
+use checkpoint_process::vmas::{self, Vma};
+
+use super::facts;
+use super::report::Blocker;
+use crate::spec::DumpSpec;
+
+/// Searches a running or frozen container, whose root has the upper directory `upper_dir`.
+///
+/// # Errors
+/// Fails if the processes or the kernel's structs can't be read.
+pub fn find_overwritten_mapping(spec: &DumpSpec, upper_dir: &Path) -> io::Result<Option<Blocker>> {
+    let mut seen = BTreeSet::new();
+    for pid in spec.freezer.pids().map_err(io::Error::other)? {
+        for vma in vmas::list_files(pid)?.into_iter().filter(|vma| seen.insert(vma.file)) {
+            // A running process may have unmapped the file, and the kernel freed its structs.
+            let link = map_files_path(pid, Span { start: vma.start, end: vma.end });
+            let Ok(path) = fs::read_link(&link) else { continue };
+            let verdict = is_overwritten(&vma, &path, spec, upper_dir);
+            if matches!(verdict, Ok(false)) {
+                continue;
+            }
+
+            let is_current =
+                vmas::list_files(pid)?.contains(&vma) && fs::read_link(link).is_ok_and(|now| now == path);
+            if is_current && verdict? {
+                return Ok(Some(Blocker::Overwritten { process: facts::name(pid), path }));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Returns whether mapping `path` again might show other bytes than `vma` does.
+///
+/// # Errors
+/// Fails if the kernel's structs can't be read.
+pub fn is_overwritten(vma: &Vma, path: &Path, spec: &DumpSpec, upper_dir: &Path) -> io::Result<bool> {
+    if spec.mounts.iter().any(|mount| path.starts_with(mount)) {
+        return Ok(false);
+    }
+    let Ok(upper) = upper_dir.join(path.strip_prefix("/").unwrap_or(path)).symlink_metadata() else {
+        return Ok(false);
+    };
+
+    maps_other_version(vma, &upper)
+}
+
+/// Returns whether `vma` maps the image's version of a file that has changed to `current`.
+///
+/// # Errors
+/// Fails if the kernel's structs can't be read.
+pub fn maps_other_version(vma: &Vma, current: &fs::Metadata) -> io::Result<bool> {
+    // A copy-up for chmod(2) or rename(2) keeps the size and the time, whose member was renamed twice.
+    let mapped = KernelStruct::read("file", vma.file)?.follow("f_inode", "inode")?;
+    let old_name = ["i_mtime.tv_sec", "__i_mtime.tv_sec"].into_iter().find(|name| mapped.has(name));
+    let modified = mapped.get::<u64>(old_name.unwrap_or("i_mtime_sec"))?.cast_signed();
+    let has_changed = modified != current.mtime() || mapped.get::<u64>("i_size")? != current.size();
+    Ok(has_changed && mapped.get::<u64>("i_ino")? != current.ino())
+}
