@@ -35,7 +35,7 @@ mod trees;
 mod version;
 mod volumes;
 
-pub(crate) use engine::{EngineChoice, PRE_RESTORE_SPEEDUP, USE_AUTO, is_plain_precopy};
+pub(crate) use engine::{EngineChoice, USE_AUTO, is_plain_precopy};
 pub(crate) use frozen::{kill, retain_frozen};
 pub(crate) use history::PastCosts;
 pub(crate) use migration::send;
@@ -68,6 +68,8 @@ pub(crate) struct MigrationSource {
     pub(crate) history: MigrationHistory,
     /// Tasks whose dry run or migration has failed since their last periodic preflight check.
     pub(crate) rechecks: InstanceMap<()>,
+    /// Tasks whose next migration prefers CRIU, since a target that fails in the freeze can't fall back.
+    aborted_pre_restores: InstanceMap<()>,
     pub(crate) execs: execs::ExecDeadlines,
     /// Limits the combined bandwidth of all migrations from this node.
     pacer: Pacer,
@@ -89,6 +91,7 @@ impl MigrationSource {
             frozen: InstanceMap::default(),
             history: MigrationHistory::default(),
             rechecks: InstanceMap::default(),
+            aborted_pre_restores: InstanceMap::default(),
             execs: Default::default(),
         }
     }

@@ -68,3 +68,12 @@ pub fn descriptors(pid: i32, is_wanted: impl Fn(&Path) -> bool) -> io::Result<Ve
 pub fn is_gone(cause: &io::Error) -> bool {
     matches!(Errno::from_io_error(cause), Some(Errno::NOENT | Errno::SRCH))
 }
+
+/// Runs `work` on a temporary thread, whose namespaces, capabilities and tracees end with it.
+///
+/// # Panics
+/// If no thread can be created, or `work` panics.
+pub fn on_own_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    std::thread::scope(|scope| scope.spawn(work).join())
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}

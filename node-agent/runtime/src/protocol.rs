@@ -5,6 +5,7 @@
 //! until either side closes the connection.
 
 use crate::id::InstanceId;
+use container_checkpoint::locks::HeldLock;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -55,7 +56,10 @@ pub(crate) enum ShimRequest {
     /// Kill the blank init and all that was built from it, so that CRIU can restore the container.
     DiscardBlank,
     /// Take over the complete, frozen processes of a pre-restore, and wait at [`RestoreHook::PostRestore`].
-    AdoptBlank,
+    AdoptBlank {
+        /// The file locks that the original still holds.
+        locks: Vec<HeldLock>,
+    },
     /// Make a restored, frozen container acquire the file locks that its original held.
     TakeLocks,
     /// Execute the container's command.

@@ -162,14 +162,14 @@ impl IncomingFilesystems {
         &self,
         machine: &Machine,
         identity: &FileIdentity,
-        mut described: Option<Vec<HeldLock>>,
+        mut described: BTreeMap<u32, Vec<HeldLock>>,
     ) -> Result<()> {
         if !self.permits.is_empty() {
             return Ok(());
         }
 
         for (member, _) in &self.containers {
-            let locks = match described.take() {
+            let locks = match described.remove(&member.number) {
                 Some(locks) => locks,
                 None => DumpManifest::read(&dump_dir(machine, member))?.locks,
             };

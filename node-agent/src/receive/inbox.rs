@@ -63,7 +63,7 @@ pub(crate) struct ReceivedTask {
 impl Inbox {
     pub(super) fn new(target: &MigrationTarget, incoming: IncomingTask, files: IncomingFilesystems) -> Inbox {
         Inbox {
-            pre_restore: PreRestore::new(target, &incoming.id, files.permits.first().cloned()),
+            pre_restore: PreRestore::new(target, &incoming.id, files.permits.clone()),
             target: target.clone(),
             incoming,
             bytes: 0,

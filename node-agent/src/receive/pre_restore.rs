@@ -5,16 +5,18 @@
 
 mod pinned;
 
+use std::collections::BTreeMap;
+use std::fs::File;
 use std::io;
-use std::panic::resume_unwind;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use checkpoint_prerestore::{State, Target, UPDATE_BYTES_MAX, Update};
+use checkpoint_prerestore::{BlankInit, ContainerNumber, Target, TaskState, UPDATE_BYTES_MAX, Update};
 use container_checkpoint::locks::HeldLock;
 use container_checkpoint::verify;
 use container_network::OutgoingBuffer;
 use container_runtime::{Bundle, Handover, security_context};
+use dray_linux::process::on_own_thread;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::spec::{MigrationEngine, Verification};
@@ -26,7 +28,7 @@ use tokio::task::JoinHandle;
 use self::pinned::PinnedPaths;
 use super::MigrationTarget;
 use super::requirements::check_grown_memory;
-use crate::instance::{dump_dir, live};
+use crate::instance::{InstanceContainer, dump_dir, live};
 use crate::lifecycle::{connect, init_of};
 use crate::machine::Machine;
 use crate::transfer::{CHUNK_BYTES, STORE_QUEUE_CAPACITY, decode, decompress};
@@ -39,11 +41,13 @@ const ROOM_BYTES: u64 = 8 << 20;
 pub(crate) struct PreRestore {
     target: MigrationTarget,
     id: InstanceId,
-    /// Set if the task's mounts are the source's own.
-    permit: Option<PathBuf>,
+    /// One for each container, if the task's mounts are the source's own.
+    permits: Vec<PathBuf>,
+    /// The containers that are being built.
+    bundles: Vec<Bundle>,
     partial_update: Vec<u8>,
     phase: Phase,
-    state: Option<Box<State>>,
+    state: Option<TaskState>,
 }
 
 enum Phase {
@@ -57,24 +61,32 @@ enum Command {
     Pages(MigratePages),
     /// Replies once all earlier commands have succeeded.
     Barrier(oneshot::Sender<()>),
-    Complete(Box<State>),
+    Complete(TaskState),
 }
 
 struct Builder {
     machine: Machine,
     runtime: Handle,
     task: TaskAssignment,
-    bundle: Bundle,
-    permit: Option<PathBuf>,
+    containers: BTreeMap<ContainerNumber, Container>,
+    permits: Vec<PathBuf>,
     verify: Verification,
 }
 
+struct Container {
+    member: InstanceContainer,
+    bundle: Bundle,
+    /// The cgroup's own limit is raised until the task resumes.
+    memory_limit_bytes: Option<u64>,
+}
+
 impl PreRestore {
-    pub(super) fn new(target: &MigrationTarget, id: &InstanceId, permit: Option<PathBuf>) -> Self {
+    pub(super) fn new(target: &MigrationTarget, id: &InstanceId, permits: Vec<PathBuf>) -> Self {
         Self {
             target: target.clone(),
             id: id.clone(),
-            permit,
+            permits,
+            bundles: Vec::new(),
             partial_update: Vec::new(),
             phase: Phase::Unused,
             state: None,
@@ -86,8 +98,8 @@ impl PreRestore {
     }
 
     /// Returns the frozen task's file locks, if it has been described.
-    pub(super) fn locks(&self) -> Option<Vec<HeldLock>> {
-        self.state.as_deref().map(State::locks)
+    pub(super) fn locks(&self) -> BTreeMap<ContainerNumber, Vec<HeldLock>> {
+        self.state.as_ref().map(TaskState::locks).unwrap_or_default()
     }
 
     pub(super) async fn chunk(&mut self, chunk: MigrateChunk) -> Result<()> {
@@ -134,25 +146,27 @@ impl PreRestore {
         let assignment = self.target.node.assignment();
         let migration = assignment.migrations.values().find(|migration| migration.task.instance() == self.id);
         let migration = migration.context("only a migration can have a pre-restore")?;
+        let template = &migration.task.template;
+        let shares_processes = template.share_process_namespace && template.containers.len() > 1;
         ensure!(
-            migration.params.engine != MigrationEngine::Criu && migration.task.template.containers.len() == 1,
+            migration.params.engine != MigrationEngine::Criu && !shares_processes,
             "the migration must not use pre-restore"
         );
 
+        let containers = Container::all(&self.target.machine, &migration.task, &first)?;
+        self.bundles = containers.values().map(|container| container.bundle.clone()).collect();
         let builder = Builder {
             machine: self.target.machine.clone(),
             runtime: Handle::current(),
             task: migration.task.clone(),
-            bundle: self.target.machine.bundle(&self.id)?,
-            permit: self.permit.clone(),
+            containers,
+            permits: self.permits.clone(),
             verify: migration.params.verify,
         };
         let (commands, inbox) = mpsc::channel(STORE_QUEUE_CAPACITY);
         let work = self.target.lifecycle.workers.spawn(&self.id, move || {
             // An incomplete copy dies with its thread, which therefore can't be one of a pool.
-            std::thread::spawn(move || builder.run(&first, inbox))
-                .join()
-                .unwrap_or_else(|panic| resume_unwind(panic))
+            on_own_thread(|| builder.run(&first, inbox))
         });
         self.phase = Phase::Building(commands, work);
         Ok(())
@@ -164,9 +178,10 @@ impl PreRestore {
 
         let machine = &self.target.machine;
         machine.network()?.delete_veth(&self.id.to_string()).await?;
-        machine
-            .blocking_for(&self.id, |machine, id| Ok(machine.runtime.discard_blank(&machine.bundle(id)?)?))
-            .await
+        for bundle in std::mem::take(&mut self.bundles) {
+            machine.blocking(move |machine| Ok(machine.runtime.discard_blank(&bundle)?)).await?;
+        }
+        Ok(())
     }
 
     /// A thread that has failed takes no more commands, and [`Self::join`] returns its error.
@@ -188,15 +203,57 @@ impl PreRestore {
     }
 }
 
+impl Container {
+    /// Returns the containers that the source's first update says are running.
+    fn all(
+        machine: &Machine,
+        task: &TaskAssignment,
+        first: &Update,
+    ) -> Result<BTreeMap<ContainerNumber, Self>> {
+        let Update::Begin { clocks, .. } = first else { bail!("the pre-restore has no beginning") };
+
+        let mut running = BTreeMap::new();
+        for (member, container) in InstanceContainer::containers(&task.instance(), task) {
+            if clocks.contains_key(&member.number) {
+                let memory_limit_bytes = container.resources.limits.memory.map(|bytes| bytes.0);
+                running.insert(
+                    member.number,
+                    Self { bundle: machine.bundle(&member)?, member, memory_limit_bytes },
+                );
+            }
+        }
+        ensure!(running.len() == clocks.len(), "the source has other containers");
+        Ok(running)
+    }
+
+    fn create_init(&self, machine: &Machine) -> Result<BlankInit> {
+        machine.runtime.create_blank(&self.bundle)?;
+        let (_, state) = live(machine, &self.member)?;
+
+        Ok(BlankInit {
+            pid: state.init.context("the container's init has exited")?.pid,
+            sandbox: security_context(&self.bundle)?,
+            freezer: machine.freezer(&self.member)?,
+            memory_limit_bytes: self.memory_limit_bytes,
+        })
+    }
+}
+
 impl Builder {
     fn run(self, first: &Update, mut commands: mpsc::Receiver<Command>) -> Result<OutgoingBuffer> {
         let _context = self.runtime.enter();
-        let Self { machine, bundle, .. } = &self;
-        let mut pinned = PinnedPaths::new(machine, bundle, self.permit.is_none());
-        pinned.add(bundle.spec.mounts().iter().flatten().map(|mount| mount.destination().as_path()))?;
+        let Self { machine, containers, .. } = &self;
 
-        let mut copy =
-            Target::begin(first, security_context(bundle)?, || self.create_init().map_err(io::Error::other))?;
+        let mut pinned = BTreeMap::new();
+        for (&number, Container { bundle, .. }) in containers {
+            let mut paths = PinnedPaths::new(machine, bundle, self.permits.is_empty());
+            paths.add(bundle.spec.mounts().iter().flatten().map(|mount| mount.destination().as_path()))?;
+            pinned.insert(number, paths);
+        }
+
+        let mut copy = Target::begin(first, |number| {
+            containers[&number].create_init(machine).map_err(io::Error::other)
+        })?;
         let outgoing = self.runtime.block_on(self.connect())?;
         machine.failpoint_blocking("target-building")?;
 
@@ -204,7 +261,9 @@ impl Builder {
         while let Some(command) = commands.blocking_recv() {
             match command {
                 Command::Update(update) => {
-                    pinned.add(update.mapped_paths())?;
+                    if let Some(paths) = pinned.get_mut(&copy.selected()) {
+                        paths.add(update.mapped_paths())?;
+                    }
                     copy.apply(&update)?;
                 }
                 Command::Pages(message) => {
@@ -217,22 +276,16 @@ impl Builder {
                     copy.write(pages.process, &pages.ranges, &pages.data)?;
                 }
                 Command::Barrier(done) => {
-                    pinned.ensure_unchanged()?;
+                    pinned.values().try_for_each(PinnedPaths::ensure_unchanged)?;
                     let _canceled = done.send(());
                 }
                 Command::Complete(state) => {
-                    pinned.ensure_unchanged()?;
-                    return self.complete(copy, &state).map(|()| outgoing);
+                    pinned.values().try_for_each(PinnedPaths::ensure_unchanged)?;
+                    return self.complete(copy, state).map(|()| outgoing);
                 }
             }
         }
         bail!("the pre-restore was abandoned")
-    }
-
-    fn create_init(&self) -> Result<i32> {
-        self.machine.runtime.create_blank(&self.bundle)?;
-        let (_, state) = live(&self.machine, &self.task.instance())?;
-        Ok(state.init.context("the container's init has exited")?.pid)
     }
 
     async fn connect(&self) -> Result<OutgoingBuffer> {
@@ -242,29 +295,32 @@ impl Builder {
         Ok(self.machine.network()?.buffer_outgoing(&id.to_string()).await?)
     }
 
-    fn complete(&self, copy: Target, state: &State) -> Result<()> {
-        let Self { machine, bundle, .. } = self;
-        let id = self.task.instance();
-        let init = copy.init();
-        let freezer = machine.freezer(&id)?;
-        machine.runtime.attach_volumes(bundle, init).context("failed to mount the volumes")?;
-
-        let permit = self
-            .permit
-            .as_deref()
-            .map(Handover::lock)
-            .transpose()
-            .context("the source has taken its files back")?;
-        // The cgroup's own limit is raised until the task resumes.
-        let memory_limit = self.task.template.containers[0].resources.limits.memory;
-        copy.complete(state, &freezer, memory_limit.map(|bytes| bytes.0))?;
-        if let Some(permit) = permit {
-            permit.unlock()?;
+    fn complete(&self, copy: Target, mut state: TaskState) -> Result<()> {
+        let Self { machine, containers, permits, .. } = self;
+        let inits = copy.inits();
+        for (number, Container { bundle, .. }) in containers {
+            machine.runtime.attach_volumes(bundle, inits[number]).context("failed to mount the volumes")?;
         }
 
-        if self.verify == Verification::Contents {
-            verify::compare(init, &freezer, &dump_dir(machine, &id))?;
+        let shares_files = !permits.is_empty();
+        let mut deferred_locks = if shares_files { state.take_locks() } else { BTreeMap::new() };
+        let locked: io::Result<Vec<_>> = permits.iter().map(|permit| Handover::lock(permit)).collect();
+        let locked = locked.context("the source has taken its files back")?;
+        copy.complete(&state)?;
+        locked.iter().try_for_each(File::unlock)?;
+
+        // The main container goes last: once it is held, a restarted agent takes the task for restored.
+        for (number, Container { member, bundle, .. }) in containers.iter().rev() {
+            if self.verify == Verification::Contents {
+                verify::compare(
+                    inits[number],
+                    &machine.freezer(member)?,
+                    &dump_dir(machine, member),
+                    shares_files,
+                )?;
+            }
+            machine.runtime.adopt_blank(bundle, deferred_locks.remove(number).unwrap_or_default())?;
         }
-        Ok(machine.runtime.adopt_blank(bundle)?)
+        Ok(())
     }
 }

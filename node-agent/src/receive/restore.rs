@@ -33,8 +33,8 @@ use std::time::Duration;
 use tokio::sync::{broadcast, oneshot};
 use tokio::time::timeout;
 
-/// Timeout for CRIU to get from one restore hook (a point where it waits for the agent) to the next.
-const HOOK_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for the restore of a task, unless its `maxDowntime` is longer.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(240);
 /// Timeout for a container's shim (parent process) to report why a CRIU restore failed.
 const FAILURE_REASON_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -149,11 +149,14 @@ impl PreparedRestore {
         self.on_source_frozen().await?;
         self.register_sidecars(&received.metadata)?;
 
-        let (pid, outgoing) = if received.pre_restore.is_used() {
-            self.complete_pre_restore(&mut received).await?
+        let limit = self.max_downtime().max(RESTORE_TIMEOUT);
+        let restored = if received.pre_restore.is_used() {
+            timeout(limit, self.complete_pre_restore(&mut received)).await
         } else {
-            self.restore_with_criu(&mut received, clock).await?
+            timeout(limit, self.restore_with_criu(&mut received, clock)).await
         };
+        let (pid, outgoing) =
+            restored.ok().context("timed out waiting for the container to be restored")??;
         clock.lap("restore processes");
 
         let Self { target, id, .. } = &*self;
@@ -170,6 +173,12 @@ impl PreparedRestore {
         Ok(())
     }
 
+    fn max_downtime(&self) -> Duration {
+        let assignment = self.target.node.assignment();
+        let migration = assignment.migrations.values().find(|migration| migration.task.instance() == self.id);
+        Duration::from_millis(migration.and_then(|migration| migration.params.max_downtime_ms).unwrap_or(0))
+    }
+
     /// Returns the PID of the task's init, and the packets that the task has sent.
     async fn complete_pre_restore(&mut self, received: &mut ReceivedTask) -> Result<(i32, OutgoingBuffer)> {
         self.target.machine.failpoint("target-joining").await?;
@@ -178,6 +187,7 @@ impl PreparedRestore {
             route_flows(&self.target.machine, &received.metadata)
         )?;
         let pid = wait_for_hook(&mut self.events, RestoreHook::PostRestore).await?;
+        try_join_all(self.sidecars.iter_mut().map(Sidecar::restored)).await?;
         self.target.machine.failpoint("target-restoring").await?;
         Ok((pid, outgoing))
     }
@@ -403,20 +413,17 @@ async fn failure_reason(events: &mut broadcast::Receiver<Arc<ShimEvent>>) -> Opt
 /// Waits until CRIU stops in the given hook. Returns the PID that CRIU reports. Fails if the restore has
 /// ended.
 async fn wait_for_hook(events: &mut broadcast::Receiver<Arc<ShimEvent>>, wanted: RestoreHook) -> Result<i32> {
-    let wait = async {
-        loop {
-            match &*events.recv().await? {
-                ShimEvent::Held { hook, pid } if *hook == wanted => return Ok(*pid),
-                ShimEvent::RestoreFailed { message } => bail!("restore failed: {message}"),
-                ShimEvent::Exited { exit } => bail!("the restored container exited with code {}", exit.code),
-                ShimEvent::State { .. }
-                | ShimEvent::Fenced
-                | ShimEvent::Unfenced
-                | ShimEvent::Held { .. }
-                | ShimEvent::Restored { .. }
-                | ShimEvent::PagesLoaded { .. } => {}
-            }
+    loop {
+        match &*events.recv().await? {
+            ShimEvent::Held { hook, pid } if *hook == wanted => return Ok(*pid),
+            ShimEvent::RestoreFailed { message } => bail!("restore failed: {message}"),
+            ShimEvent::Exited { exit } => bail!("the restored container exited with code {}", exit.code),
+            ShimEvent::State { .. }
+            | ShimEvent::Fenced
+            | ShimEvent::Unfenced
+            | ShimEvent::Held { .. }
+            | ShimEvent::Restored { .. }
+            | ShimEvent::PagesLoaded { .. } => {}
         }
-    };
-    timeout(HOOK_TIMEOUT, wait).await.ok().context("timed out waiting for CRIU to restore the container")?
+    }
 }

@@ -13,9 +13,6 @@ use super::pre_restore::{PreRestoreSender, open_source};
 use super::task::DumpCandidate;
 use crate::machine::Machine;
 
-/// A freeze takes three to six times as long with CRIU (docs/measured.md).
-pub(crate) const PRE_RESTORE_SPEEDUP: u32 = 3;
-
 /// The advice for a task that pre-restore alone can't migrate.
 pub(crate) const USE_AUTO: &str = "use `--engine auto`";
 
@@ -137,17 +134,13 @@ impl Engine {
         }
     }
 
-    /// Estimates the freeze time besides sending, from what it would be with CRIU.
-    pub(super) fn fixed_cost(&self, with_criu: Duration) -> Duration {
-        // A cost that was measured for this task already includes the time for shared memory.
+    /// Returns how long the freeze will take to find the changes in shared memory.
+    pub(super) fn shared_memory_cost(&self) -> Duration {
         match self {
-            Engine::Criu(CriuEngine { memory: None, .. }) => with_criu,
-            Engine::Criu(CriuEngine { memory: Some(memory), .. }) => {
-                with_criu.max(memory.shared_memory_cost())
+            Engine::Criu(engine) => {
+                engine.memory.as_ref().map_or(Duration::ZERO, MemorySender::shared_memory_cost)
             }
-            Engine::PreRestore(engine) => {
-                (with_criu / PRE_RESTORE_SPEEDUP).max(engine.sender.source.compare_time())
-            }
+            Engine::PreRestore(engine) => engine.sender.source.compare_time(),
         }
     }
 }

@@ -13,6 +13,7 @@ use container_network::IncomingBuffer;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{DirtyTracking, Side};
+use dray_model::spec::MigrationEngine;
 use std::any::Any;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,6 +36,7 @@ pub(super) struct FrozenContainer {
 /// Timing of a container's freeze during a migration, used to estimate the next one's freeze time.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FreezeCost {
+    pub(super) engine: MigrationEngine,
     pub(super) since: Instant,
     /// The part of the freeze time spent only waiting for memory and files to be sent.
     pub(super) waited: Duration,
@@ -181,7 +183,7 @@ pub(super) async fn thaw_volumes(volumes: Vec<container_volume::VolumeFreezeGuar
 fn record_freeze_cost(source: &MigrationSource, id: &InstanceId, cost: FreezeCost) {
     if outgoing(source, id).is_some_and(|migration| migration.params.dirty_tracking != DirtyTracking::None) {
         let took = cost.since.elapsed().saturating_sub(cost.waited);
-        source.history.record_freeze(&id.task, &cost.counts, took);
+        source.history.record_freeze(&id.task, cost.engine, &cost.counts, took);
     }
 }
 

@@ -3,6 +3,7 @@
 use container_checkpoint::preflight::{Blocker, ObjectCounts};
 use dray_model::NodeName;
 use dray_model::ids::TaskId;
+use dray_model::spec::MigrationEngine;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,6 +15,8 @@ const TASKS_MAX: usize = 256;
 /// The factor before the node's first migration. The costs of kernel objects were measured with idle processes; the busy
 /// applications of `make programs` take about this much longer.
 const INITIAL_FACTOR: f64 = 1.8;
+/// A pre-restore's freeze takes a third to a sixth of CRIU's (docs/measured.md).
+const INITIAL_PRE_RESTORE_FACTOR: f64 = INITIAL_FACTOR / 4.0;
 
 /// Bandwidth and freeze times of earlier migrations. Kept only in memory, since they are quickly measured
 /// again. Cheap to clone.
@@ -24,8 +27,8 @@ pub(crate) struct MigrationHistory(Arc<Mutex<State>>);
 struct State {
     /// Last measured bandwidth to each node, in bytes per second.
     bandwidth: BTreeMap<NodeName, u64>,
-    /// Each task's measured freeze time divided by the predicted one. Ordered from least to most recently frozen.
-    factors: VecDeque<(TaskId, f64)>,
+    /// Each task's measured freeze time divided by the one predicted for CRIU. Ordered from least to most recently frozen.
+    factors: VecDeque<(TaskId, MigrationEngine, f64)>,
 }
 
 /// The expected costs of a migration, based on earlier migrations.
@@ -39,21 +42,29 @@ pub(crate) struct PastCosts {
 
 impl State {
     /// Returns a task's own factor, or else the median of all tasks.
-    fn factor(&self, task: &TaskId) -> f64 {
-        let own = self.factors.iter().find(|(known, _)| known == task).map(|(_, factor)| *factor);
-        own.unwrap_or_else(|| {
-            let mut all: Vec<f64> = self.factors.iter().map(|(_, factor)| *factor).collect();
-            all.sort_by(f64::total_cmp);
-            all.get(all.len().saturating_sub(1) / 2).copied().unwrap_or(INITIAL_FACTOR)
-        })
+    fn factor(&self, task: &TaskId, engine: MigrationEngine) -> f64 {
+        let known = || self.factors.iter().filter(|(_, used, _)| *used == engine);
+        if let Some((.., own)) = known().find(|(other, ..)| other == task) {
+            return *own;
+        }
+
+        let initial =
+            if engine == MigrationEngine::PreRestore { INITIAL_PRE_RESTORE_FACTOR } else { INITIAL_FACTOR };
+        let mut all: Vec<f64> = known().map(|(.., factor)| *factor).collect();
+        all.sort_by(f64::total_cmp);
+        all.get(all.len().saturating_sub(1) / 2).copied().unwrap_or(initial)
     }
 }
 
 impl MigrationHistory {
-    /// Returns the expected costs of migrating `task` to `node`.
-    pub(crate) fn costs(&self, task: &TaskId, counts: &ObjectCounts, node: &NodeName) -> PastCosts {
-        let fixed = counts.freeze_time().mul_f64(self.0.lock().factor(task));
-        PastCosts { bandwidth: self.bandwidth(node), fixed }
+    /// Returns a task's expected freeze time, excluding the transfer of memory and files.
+    pub(crate) fn freeze_time(
+        &self,
+        task: &TaskId,
+        engine: MigrationEngine,
+        counts: &ObjectCounts,
+    ) -> Duration {
+        counts.freeze_time().mul_f64(self.0.lock().factor(task, engine))
     }
 
     /// Returns the last measured bandwidth to a node, in bytes per second.
@@ -69,7 +80,8 @@ impl MigrationHistory {
         counts: &ObjectCounts,
         limit_ms: u64,
     ) -> Option<Blocker> {
-        let predicted = counts.freeze_time().mul_f64(self.0.lock().factor(task).min(1.0));
+        let predicted =
+            counts.freeze_time().mul_f64(self.0.lock().factor(task, MigrationEngine::Criu).min(1.0));
         let predicted_ms = u64::try_from(predicted.as_millis()).unwrap_or(u64::MAX);
         (predicted_ms > limit_ms).then(|| Blocker::LongFreeze { predicted_ms, costliest: counts.costliest() })
     }
@@ -80,13 +92,26 @@ impl MigrationHistory {
     }
 
     /// Records a task's freeze time, excluding the time spent waiting for memory and files to be sent.
-    pub(crate) fn record_freeze(&self, task: &TaskId, counts: &ObjectCounts, took: Duration) {
+    pub(crate) fn record_freeze(
+        &self,
+        task: &TaskId,
+        engine: MigrationEngine,
+        counts: &ObjectCounts,
+        took: Duration,
+    ) {
         let (factors, now) = (&mut self.0.lock().factors, took.div_duration_f64(counts.freeze_time()));
-        let before = factors.iter().position(|(known, _)| known == task).and_then(|at| factors.remove(at));
+        let before = factors
+            .iter()
+            .position(|(known, used, _)| known == task && *used == engine)
+            .and_then(|at| factors.remove(at));
         if factors.len() == TASKS_MAX {
             factors.pop_front();
         }
-        factors.push_back((task.clone(), before.map_or(now, |(_, before)| (before * 3.0 + now) / 4.0)));
+        factors.push_back((
+            task.clone(),
+            engine,
+            before.map_or(now, |(.., before)| (before * 3.0 + now) / 4.0),
+        ));
     }
 }
 
@@ -114,13 +139,18 @@ mod tests {
     };
 
     fn froze(history: &MigrationHistory, name: &str, percent: u32) {
-        history.record_freeze(&task(name), &COUNTS, COUNTS.freeze_time() * percent / 100);
+        history.record_freeze(
+            &task(name),
+            MigrationEngine::Criu,
+            &COUNTS,
+            COUNTS.freeze_time() * percent / 100,
+        );
     }
 
     /// Checks the expected freeze time, in percent of the prediction.
     #[track_caller]
     fn check(history: &MigrationHistory, name: &str, percent: f64) {
-        let fixed = history.costs(&task(name), &COUNTS, &node("b")).fixed;
+        let fixed = history.freeze_time(&task(name), MigrationEngine::Criu, &COUNTS);
         assert_eq!((fixed.div_duration_f64(COUNTS.freeze_time()) * 100.0).round(), percent);
     }
 
@@ -174,5 +204,17 @@ mod tests {
         check(&history, "old-0", 500.0);
         check(&history, "web-0", 900.0);
         assert_eq!(history.0.lock().factors.len(), TASKS_MAX);
+    }
+
+    #[test]
+    fn engines_are_measured_apart() {
+        let history = MigrationHistory::default();
+        history.record_freeze(&task("web-0"), MigrationEngine::PreRestore, &COUNTS, COUNTS.freeze_time() / 8);
+
+        check(&history, "web-0", 180.0);
+        assert_eq!(
+            history.freeze_time(&task("web-0"), MigrationEngine::PreRestore, &COUNTS),
+            COUNTS.freeze_time() / 8
+        );
     }
 }

@@ -32,13 +32,14 @@ use agent_core::InstanceEvent;
 use agent_core::connections::ConnectionScaler;
 use agent_core::converge::{PrecopyController, PrecopyPolicy};
 use anyhow::{Context as _, Result, anyhow};
+use checkpoint_prerestore::Unsupported;
 use container_checkpoint::dirty::{DirtyPageTracker, DirtyTracking};
 use container_checkpoint::verify::VerifyMode;
 use dray_linux::clock::unix_ms;
 use dray_model::NodeName;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
-use dray_model::migration::{FreezeTrigger, MigrationParams, MigrationStats};
+use dray_model::migration::{MigrationParams, MigrationStats};
 use dray_model::spec::{MigrationEngine, MigrationMode, OnTimeout};
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
@@ -261,20 +262,23 @@ impl OutgoingTransfer<'_> {
         let memory = dirty_tracking(params).map(|tracking| self.memory_sender(tracking));
         let criu = CriuEngine { memory, ..CriuEngine::default() };
 
-        // A late fallback would copy all memory while the rest of a group is frozen.
-        let is_alone = self
-            .request
-            .migration
-            .as_ref()
-            .is_some_and(|migration| migration.freeze == FreezeTrigger::WhenReady);
-        let is_plain = is_alone && is_plain_precopy(params);
+        let has_failed = self.source.aborted_pre_restores.take(self.id).is_some();
+        let is_plain = self.request.migration.is_some() && is_plain_precopy(params);
 
         match EngineChoice::new(&self.source.machine, &self.candidate, params.engine, is_plain) {
             EngineChoice::Criu => Ok(Engine::Criu(criu)),
             EngineChoice::Unsupported(cause) => self.fallback(criu).take(&cause),
-            EngineChoice::PreRestore(source) => {
-                let sender = PreRestoreSender::new(*source, self.stream.outbox.clone());
-                Ok(Engine::pre_restore(sender, self.fallback(criu)))
+            EngineChoice::PreRestore(mut source) => {
+                let mut fallback = self.fallback(criu);
+                if has_failed && matches!(fallback, Fallback::Criu(_)) {
+                    return fallback.take(&checkpoint_prerestore::Error::from(Unsupported::Aborted).into());
+                }
+
+                // Lets tests on one kernel replace the vDSO.
+                if self.source.machine.failpoint_blocking("source-comparing-vdso").is_ok() {
+                    source.set_target_vdso(&self.stream.target_vdso);
+                }
+                Ok(Engine::pre_restore(PreRestoreSender::new(*source, self.stream.outbox.clone()), fallback))
             }
         }
     }
@@ -309,7 +313,6 @@ impl OutgoingTransfer<'_> {
         spent: Duration,
     ) -> Precopy {
         let Self { source, id, request, candidate, stream, .. } = self;
-        let costs = source.history.costs(&id.task, &candidate.report.counts, &request.to);
         let policy = precopy_policy(request.params, spent).end_before(
             request.deadline_ms,
             unix_ms(),
@@ -330,11 +333,11 @@ impl OutgoingTransfer<'_> {
             engine: remaining.engine,
             trees: remaining.trees,
             throttle: throttle.clone(),
-            converge: PrecopyController::new(policy, costs.bandwidth),
+            converge: PrecopyController::new(policy, source.history.bandwidth(&request.to)),
             reporter,
             cancel: self.cancel.clone(),
             blockers,
-            fixed_freeze_cost: costs.fixed,
+            counts: candidate.report.counts,
             rounds: Vec::new(),
             reported_converged: false,
             throttle_percent: 0,
@@ -365,16 +368,8 @@ impl OutgoingTransfer<'_> {
         precopy.throttle_percent = stats.throttle_percent;
 
         let (result, precopy) = blocking(move || Ok((precopy.run(), precopy))).await?;
-        let Precopy {
-            mut engine,
-            trees,
-            rounds,
-            throttle_percent,
-            converge,
-            fixed_freeze_cost,
-            blockers,
-            ..
-        } = precopy;
+        let fixed_freeze_cost = precopy.fixed_freeze_cost();
+        let Precopy { mut engine, trees, rounds, throttle_percent, converge, blockers, .. } = precopy;
         (stats.rounds, stats.throttle_percent) = (rounds, throttle_percent);
         if let Err(error) = result {
             // Dropping the senders releases the task's page tracking, which can take long.

@@ -116,7 +116,9 @@ pub(crate) async fn run_preflights(source: MigrationSource, reports: watch::Rece
             }
             schedules.insert(run, schedule);
         }
-        source.rechecks.lock().retain(|id, ()| reports.tasks.values().any(|task| task.task == id.task));
+        for marked in [&source.rechecks, &source.aborted_pre_restores] {
+            marked.lock().retain(|id, ()| reports.tasks.values().any(|task| task.task == id.task));
+        }
 
         let next =
             schedules.iter_mut().filter(|(_, schedule)| schedule.due <= now).min_by_key(|(_, one)| one.due);

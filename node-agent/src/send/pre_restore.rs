@@ -1,11 +1,13 @@
 //! Connects the source of a pre-restore to the migration's stream.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 
 use anyhow::{Result, ensure};
 use checkpoint_prerestore::{Error, Sink, Source, SourceSpec, Unsupported, Update};
+use container_checkpoint::SharedNamespaces;
 use container_checkpoint::dirty::{DirtyTracking, PageBatch};
-use container_runtime::{ContainerRole, security_context};
+use container_runtime::security_context;
 
 use super::memory::{PART_BYTES_MAX, PART_BYTES_MIN, PageBatcher};
 use super::task::DumpCandidate;
@@ -27,19 +29,23 @@ struct StreamSink<'a> {
 
 /// Fails if pre-restore doesn't support the task as it is now. This has no effect on the task.
 pub(super) fn open_source(machine: &Machine, candidate: &DumpCandidate) -> Result<Source> {
-    let bundle = machine.bundle(&candidate.member)?;
     let tracking = DirtyTracking::detect();
     ensure!(tracking != DirtyTracking::None, Error::from(Unsupported::Mode));
-    ensure!(bundle.role == ContainerRole::Standalone, Error::from(Unsupported::Sidecars));
-    ensure!(!bundle.has_terminal(), Error::from(Unsupported::Terminal));
-    ensure!(!bundle.delegates_cgroup(), Error::from(Unsupported::Sandbox));
 
-    Ok(Source::new(SourceSpec {
-        container: candidate.spec.clone(),
-        sandbox: security_context(&bundle)?,
-        upper_dir: bundle.upper_dir(),
-        tracking,
-    })?)
+    let mut specs = BTreeMap::new();
+    for DumpCandidate { member, spec, .. } in candidate.all() {
+        let bundle = machine.bundle(member)?;
+        ensure!(spec.shares != Some(SharedNamespaces::Processes), Error::from(Unsupported::SharedProcesses));
+        ensure!(!bundle.has_terminal(), Error::from(Unsupported::Terminal));
+        ensure!(!bundle.delegates_cgroup(), Error::from(Unsupported::Sandbox));
+
+        let sandbox = security_context(&bundle)?;
+        specs.insert(
+            member.number,
+            SourceSpec { container: spec.clone(), sandbox, upper_dir: bundle.upper_dir(), tracking },
+        );
+    }
+    Ok(Source::new(specs)?)
 }
 
 impl PreRestoreSender {

@@ -25,6 +25,7 @@ use agent_core::converge::{
 };
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use checkpoint_prerestore::Unsupported;
+use container_checkpoint::preflight::ObjectCounts;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::{InstanceId, MigrationId};
 use dray_model::migration::{FreezeTrigger, PreCopyRound};
@@ -55,7 +56,7 @@ pub(super) struct Precopy {
     pub(super) reporter: Option<ProgressReporter>,
     pub(super) cancel: CancellationToken,
     pub(super) blockers: TransientBlockers,
-    pub(super) fixed_freeze_cost: Duration,
+    pub(super) counts: ObjectCounts,
     pub(super) rounds: Vec<PreCopyRound>,
     pub(super) reported_converged: bool,
     /// The highest CPU throttling applied to the task, in percent.
@@ -82,6 +83,11 @@ impl Precopy {
         copied.and(lifted)
     }
 
+    /// Estimates the freeze time besides sending.
+    pub(super) fn fixed_freeze_cost(&self) -> Duration {
+        self.source.history.freeze_time(&self.id.task, self.engine.kind(), &self.counts)
+    }
+
     fn copy(&mut self) -> Result<()> {
         self.source.machine.failpoint_blocking("source-precopy")?;
         self.send_logs()?;
@@ -94,7 +100,9 @@ impl Precopy {
         loop {
             let decision = self.scan_and_decide(&mut state)?;
             match decision.action {
-                PrecopyAction::Freeze | PrecopyAction::Force if self.engine.needs_round() => {
+                PrecopyAction::Freeze | PrecopyAction::Force | PrecopyAction::Idle { .. }
+                    if self.engine.needs_round() =>
+                {
                     self.round(&mut state, Duration::ZERO)?;
                 }
                 PrecopyAction::Freeze | PrecopyAction::Force if self.should_postpone_freeze(&state)? => {
@@ -174,7 +182,8 @@ impl Precopy {
             memory_bytes,
             files,
             dirtied_in: state.scanned.replace(now).map_or(Duration::ZERO, |before| now - before),
-            fixed: self.engine.fixed_cost(self.fixed_freeze_cost),
+            // A cost that was measured for this task already includes the time for shared memory.
+            fixed: self.fixed_freeze_cost().max(self.engine.shared_memory_cost()),
             ..state.measured
         };
         if let Some(round) = self.rounds.last_mut() {
@@ -188,7 +197,8 @@ impl Precopy {
         }
         // Convergence needs no separate report if the task is frozen immediately.
         let waits = matches!(decision.action, PrecopyAction::Send { .. } | PrecopyAction::Idle { .. });
-        if decision.converged && waits && !self.reported_converged && !self.should_postpone_freeze(state)? {
+        let is_ready = decision.converged && !self.engine.needs_round();
+        if is_ready && waits && !self.reported_converged && !self.should_postpone_freeze(state)? {
             self.reported_converged = true;
             Handle::current().block_on(self.source.node.send_event(&self.id, InstanceEvent::Converged));
         }

@@ -43,6 +43,7 @@ pub(super) struct MigrationStream {
     pub(super) renumbers_files: bool,
     /// Whether the target takes over the task's mounts, so that only its logs are sent.
     pub(super) takes_mounts: bool,
+    pub(super) target_vdso: Arc<[u8]>,
     /// The negotiated transfer protocol version.
     version: u32,
     responses: Arc<Mutex<Responses>>,
@@ -100,7 +101,7 @@ impl MigrationStream {
         let here = &source.machine.config.name;
         let version = version::choose(here, &migration.peer, offer.get_ref())?;
 
-        let OfferResponse { renumbers_files, takes_mounts, unknown_layers, .. } = offer.into_inner();
+        let OfferResponse { renumbers_files, takes_mounts, unknown_layers, vdso, .. } = offer.into_inner();
         let files = candidate.files.clone();
         demand.identity.layer_inodes =
             source.machine.blocking(move |_| files.layer_inodes(&unknown_layers)).await?;
@@ -110,7 +111,7 @@ impl MigrationStream {
         let (outbox, messages) = Outbox::new(first, pacer, AdaptiveCompression::default(), cancel);
         let answers = target.migrate(messages).await.map_err(refused)?;
         let stream = MigrationStream::new(outbox, version, Box::pin(answers.into_inner()));
-        Ok(MigrationStream { renumbers_files, takes_mounts, ..stream })
+        Ok(MigrationStream { renumbers_files, takes_mounts, target_vdso: vdso[..].into(), ..stream })
     }
 
     /// Creates an in-process migration stream for taking a checkpoint. The caller writes the messages to a
@@ -133,6 +134,7 @@ impl MigrationStream {
             outbox,
             renumbers_files: false,
             takes_mounts: false,
+            target_vdso: Arc::default(),
             version,
             responses: Arc::new(Mutex::new(answers)),
             memory_streams: Arc::default(),

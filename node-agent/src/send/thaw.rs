@@ -41,6 +41,9 @@ pub(crate) async fn try_thaw(source: &MigrationSource, id: &InstanceId) -> Resul
     let FrozenContainer { packets, dump, volumes, .. } = source.frozen.take(id).unwrap_or_default();
     frozen::thaw_volumes(volumes).await;
     if let Some(dump) = dump {
+        if dump.processes.criu.is_none() {
+            source.aborted_pre_restores.put(id, ());
+        }
         dump.finish(PostDumpAction::Keep).await?;
     }
     thaw_detached(source, id, task.ip, packets).await

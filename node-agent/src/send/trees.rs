@@ -2,7 +2,7 @@
 
 use super::stream::MigrationStream;
 use super::task::DumpCandidate;
-use super::volumes::VolumeSender;
+use super::volumes::{FreezingVolumes, VolumeSender};
 use crate::instance::{archive_of, log_trees};
 use crate::transfer::{Archive, Outbox};
 use agent_core::converge::FileMeasurement;
@@ -15,6 +15,7 @@ use dray_linux::clock::unix_us;
 use dray_model::ids::InstanceId;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
 
 /// How long a task's volumes stay frozen (`FIFREEZE`) while waiting for CRIU to finish its dump. They are
 /// thawed after that, because CRIU may be blocked on one of them.
@@ -137,13 +138,23 @@ impl FileSender {
         self.outbox.sent().total()
     }
 
+    pub(super) fn begin_freezing_volumes(&self) -> Option<FreezingVolumes> {
+        self.volumes.begin_freezing()
+    }
+
     /// Sends the remaining files of the frozen task, and freezes its volumes. Freezing a filesystem is slow,
     /// so this runs during the CRIU dump. `dumped` gets a message when the dump ends.
-    pub(super) fn finish(mut self, dumped: &Receiver<()>) -> Result<SentFiles> {
+    pub(super) fn finish(
+        mut self,
+        freezing: Option<FreezingVolumes>,
+        dumped: &Receiver<()>,
+    ) -> Result<SentFiles> {
         let (began_us, started) = (unix_us(), Instant::now());
-        // Flush first, so that little remains once the volumes are frozen.
-        self.volumes.pending()?;
-        self.volumes.send_while(&self.outbox, &|| true)?;
+        if freezing.is_none() {
+            // Flush first, so that little remains once the volumes are frozen.
+            self.volumes.pending()?;
+            self.volumes.send_while(&self.outbox, &|| true)?;
+        }
         for container in &self.containers {
             if let Err(error) = container.flush_output() {
                 // Not fatal: with a full disk, the log would lose lines without a migration too.
@@ -152,6 +163,13 @@ impl FileSender {
             }
         }
         self.send_frozen()?;
+
+        if let Some(freezing) = freezing {
+            let _guards = Handle::current().block_on(freezing)??;
+            let volumes = Some(self.finish_volumes()?);
+            return Ok(SentFiles { trees: self, volumes, began_us, took: started.elapsed() });
+        }
+
         // CRIU can't read an inotify watch while its filesystem is being frozen, so watched volumes are
         // frozen after the dump.
         let is_watched = self.volumes.are_watched_by(&self.pids()?);

@@ -15,11 +15,15 @@ use dray_model::ids::InstanceId;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
+use tokio::task::{JoinHandle, spawn_blocking};
 
 /// How long to wait for a frozen volume's filesystem to stop discarding (trimming) blocks before checksumming
 /// its disk image fails, and the polling interval.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
 const DISCARD_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Volumes that are being frozen in the background. Dropping this thaws them.
+pub(super) type FreezingVolumes = JoinHandle<Result<Vec<VolumeFreezeGuard>>>;
 
 /// Sends the volumes of a task that is being migrated or checkpointed, block by block.
 #[derive(Debug, Default)]
@@ -77,6 +81,15 @@ impl VolumeSender {
         let watched = watched_devices(pids);
         let mut roots = self.0.iter().filter_map(|volume| volume.mount_point.metadata().ok());
         roots.any(|root| watched.contains(&root.dev()))
+    }
+
+    /// Does the slow part of [`Self::finish`] ahead of it, if there are volumes.
+    pub(super) fn begin_freezing(&self) -> Option<FreezingVolumes> {
+        if self.0.is_empty() {
+            return None;
+        }
+        let dirs: Vec<_> = self.0.iter().map(|volume| volume.mount_point.clone()).collect();
+        Some(spawn_blocking(move || dirs.iter().map(|dir| Ok(freeze(dir)?)).collect()))
     }
 
     /// Freezes the volumes, which must have no more writers, and sends their remaining blocks. They stay

@@ -11,7 +11,7 @@
 //! longer than estimated.
 
 use crate::clock::micros;
-use crate::send::{PRE_RESTORE_SPEEDUP, PastCosts};
+use crate::send::PastCosts;
 use agent_core::converge::ASSUMED_BANDWIDTH;
 use agent_core::rate::time;
 use container_checkpoint::preflight::PreflightReport;
@@ -56,8 +56,7 @@ pub(super) fn estimate(
         (false, _) => (0, memory.saturating_add(files_bytes), 0),
     };
     let time_us = |bytes, rate| micros(time(bytes, rate));
-    let speedup = if *engine == MigrationEngine::PreRestore { PRE_RESTORE_SPEEDUP } else { 1 };
-    let freeze_us = micros(known.fixed / speedup)
+    let freeze_us = micros(known.fixed)
         .saturating_add(time_us(frozen, free))
         .saturating_add(time_us(compared, SHARED_MEMORY_BYTES_PER_S));
     MigrationEstimate {

@@ -35,6 +35,7 @@ fn offer(machine: &Machine, request: &OfferRequest) -> Result<OfferResponse> {
     let mut offer = OfferResponse {
         findings: unmet.iter().map(lack).collect(),
         versions: Some(TransferVersions { oldest, newest }),
+        vdso: checkpoint_prerestore::vdso_image().unwrap_or_default().into(),
         ..OfferResponse::default()
     };
 

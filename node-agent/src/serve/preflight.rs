@@ -7,7 +7,7 @@ use crate::machine::Machine;
 use crate::probe::ProbeLocks;
 use crate::rpc;
 use crate::send::{
-    DumpCandidate, EXEC_GRACE, EngineChoice, MigrationSource, USE_AUTO, blocks, is_plain_precopy,
+    DumpCandidate, EXEC_GRACE, EngineChoice, MigrationSource, PastCosts, USE_AUTO, blocks, is_plain_precopy,
 };
 use anyhow::Result;
 use container_checkpoint::preflight::{Blocker, PreflightReport};
@@ -72,7 +72,10 @@ pub(super) async fn preflight(
         source.rechecks.put(&id, ());
     }
     findings.extend(params.is_postcopy().then(|| postcopy_warning(params)));
-    let known = source.history.costs(&task, counts, &target);
+    let known = PastCosts {
+        bandwidth: source.history.bandwidth(&target),
+        fixed: source.history.freeze_time(&task, inspection.engine, counts),
+    };
     let node_limit = machine.config.migration.bandwidth.map(|bandwidth| bandwidth.0);
     let inputs = cost::EstimateInputs { params, engine: inspection.engine, known, node_limit };
     let mut estimate = cost::estimate(&inspection.report, inspection.demand.needs.disk_bytes, &inputs);

@@ -276,6 +276,13 @@ impl<'c> AppFixture<'c> {
         output
     }
 
+    /// Fails if the engine `auto` has fallen back to CRIU in [`Self::migrate_under_load`].
+    pub fn expect_pre_restore(&self) -> Result<()> {
+        let migration = self.automatic.as_ref().context("the application hasn't migrated")?;
+        ensure!(migration.engine == "prerestore", "{}", migration.engine_reason);
+        Ok(())
+    }
+
     fn predict_freeze(&self) -> Result<Option<Duration>> {
         let output = self.cluster.ctl_output(&["migrate", &self.task, "--dry-run", "-o", "json"], b"")?;
         let plan: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();

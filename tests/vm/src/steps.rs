@@ -41,7 +41,7 @@ pub struct TestStep {
 
 /// The steps of the cluster tier, including an upgrade to a simulated next release. Machine 3 is the one that
 /// loses power; the first time, it reboots into the newer kernel.
-pub const STEPS: [TestStep; 16] = [
+pub const STEPS: [TestStep; 17] = [
     TestStep { name: kernel::ENVIRONMENT_STEP, run: kernel::check_environment },
     TestStep { name: "three commands create a cluster from the packages", run: installs },
     TestStep { name: "an image is imported and Redis runs", run: starts_redis },
@@ -64,6 +64,10 @@ pub const STEPS: [TestStep; 16] = [
     TestStep {
         name: "a task migrates between two kernels, in both directions",
         run: cross_kernel::migrates_across_kernels,
+    },
+    TestStep {
+        name: "a task is pre-restored on an older and a newer kernel",
+        run: cross_kernel::pre_restores_across_kernels,
     },
     TestStep { name: "the source loses power during two migrations", run: power::source_loses_power },
     TestStep { name: "the cluster recovers from a reboot of all machines", run: power::all_reboot },

@@ -265,13 +265,15 @@ pub fn record(spec: &DumpSpec) -> Result<(), VerifyError> {
 }
 
 /// Compares a frozen container that CRIU had no part in with what [`record`] has written to `dir`.
-pub fn compare(init: i32, freezer: &Freezer, dir: &Path) -> Result<(), VerifyError> {
+/// A copy that `shares_files` with its original gets its locks later.
+pub fn compare(init: i32, freezer: &Freezer, dir: &Path, shares_files: bool) -> Result<(), VerifyError> {
     let expected = Snapshot::read(&dir.join(SNAPSHOT_FILE)).map_err(VerifyError::Snapshot)?;
     let expected = reapply::clamp_limits(expected);
     let container = Container::find(init, freezer, Side::Target, None).map_err(VerifyError::Inspect)?;
     let has = inspect::all(&container).map_err(VerifyError::Inspect)?;
 
-    let differences: Vec<_> = expected.missing_from(&has).filter(|one| !one.is_rounding()).collect();
+    let is_excused = |one: &Difference<'_>| one.is_rounding() || shares_files && one.is_file_lock();
+    let differences: Vec<_> = expected.missing_from(&has).filter(|one| !is_excused(one)).collect();
     if !differences.is_empty() {
         return Err(VerifyError::Changed(summary(&expected, &differences, &reapply::ReapplyErrors::new())));
     }

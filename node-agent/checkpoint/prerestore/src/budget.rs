@@ -13,6 +13,10 @@ pub const UPDATE_BYTES_MAX: usize = 64 << 20;
 pub(crate) const LAYOUT_BYTES_MAX: usize = 8 << 20;
 /// The limit for one script. A TCP connection takes about 25 steps, and a step 300 bytes.
 pub(crate) const STEPS_MAX: usize = 2 << 20;
+/// Planning for zombies can take quadratic time.
+pub(crate) const ZOMBIES_MAX: usize = 16 << 10;
+/// The limit for a container's inotify watches, whose paths are searched during the freeze.
+pub(crate) const WATCHES_MAX: usize = 4096;
 
 /// Counts the bytes of a state while it is read. What the kernel keeps once may be read many times.
 #[derive(Default)]

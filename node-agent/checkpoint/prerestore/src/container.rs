@@ -29,6 +29,8 @@ pub(crate) struct Process {
     pub(crate) pid: i32,
     /// Zero stands for a process outside the container.
     pub(crate) parent: Id,
+    /// The thread whose exit sends the signal of `PR_SET_PDEATHSIG`. Without a signal, the main one will do.
+    pub(crate) parent_thread: Id,
     pub(crate) session: Id,
     pub(crate) group: Id,
     /// The `signal_struct`, which has all that the threads share.
@@ -56,7 +58,7 @@ impl SourceSpec {
 
     pub(crate) fn inside(&self, id: u32) -> Result<u32> {
         let extent = self.sandbox.ids.iter().find(|[_, outside, count]| id.wrapping_sub(*outside) < *count);
-        let [inside, outside, _] = extent.ok_or(Unsupported::Sandbox)?;
+        let [inside, outside, _] = extent.ok_or(Unsupported::HostId(id))?;
         Ok(id - outside + inside)
     }
 }
@@ -93,14 +95,22 @@ impl Process {
         let leader = threads.first().ok_or(Unsupported::Unsettled)?;
         require(leader.tid == pid, Unsupported::Unsettled)?;
 
-        let parent =
-            leader.task.follow("real_parent", "task_struct")?.follow("group_leader", "task_struct")?;
+        let creator = leader.task.follow("real_parent", "task_struct")?;
+        let (_, parent) = namespace.ids_of(&creator.follow("group_leader", "task_struct")?)?;
+        let mut parent_thread = parent;
+        for thread in &threads {
+            if thread.task.is_set("pdeath_signal")? {
+                (_, parent_thread) = namespace.ids_of(&creator)?;
+            }
+        }
+
         let shared = leader.task.follow("signal", "signal_struct")?;
         let pids = words(shared.bytes("pids")?);
         Ok(Self {
             id: leader.id,
             pid,
-            parent: namespace.ids_of(&parent)?.1,
+            parent,
+            parent_thread,
             session: namespace.translate(pids[SESSION])?.1,
             group: namespace.translate(pids[GROUP])?.1,
             shared,

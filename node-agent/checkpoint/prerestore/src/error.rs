@@ -39,18 +39,30 @@ pub enum Error {
 /// What is left to CRIU. Each completes the sentence "pre-restore doesn't support".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unsupported {
-    #[error("groups, post-copy, stop-and-copy or a kernel without dirty tracking")]
+    #[error("post-copy, stop-and-copy or a kernel without dirty tracking")]
     Mode,
     #[error("a freeze before its first round")]
     NoTime,
-    #[error("tasks with several containers")]
-    Sidecars,
+    #[error("containers that share their processes")]
+    SharedProcesses,
     #[error("containers that are unconfined, or may use rseq, cgroups or an administrator's capabilities")]
     Sandbox,
     #[error("terminals")]
     Terminal,
-    #[error("a target with another vDSO or other vector registers")]
+    #[error("a target with other vector registers, or without guard pages")]
     Platform,
+    #[error("replacing a vDSO that is in use, or that has been moved")]
+    Vdso,
+    #[error("objects of the host's user or group {0}")]
+    HostId(u32),
+    #[error("a task whose last pre-restore was aborted in the freeze")]
+    Aborted,
+    #[error("AIO contexts that are large, inherited, busy, or too small for the target")]
+    Aio,
+    #[error(
+        "inotify with unread events, with thousands of watches, for reads, or on files that can't be found"
+    )]
+    Inotify,
     #[error("a target whose clock runs slow")]
     ClockDrift,
     #[error("a change to {0:?} during the migration")]
@@ -60,24 +72,24 @@ pub enum Unsupported {
 
     #[error("a process that is stopped, exiting or traced")]
     Unsettled,
-    #[error("a process that has lost its session or its group's leader")]
+    #[error("a session or process group that forks can't recreate")]
     Orphan,
     #[error("unusual flags of clone(2)")]
     CloneFlags,
     #[error("32-bit code")]
     Not64Bit,
-    #[error("seccomp filters of the task's own")]
+    #[error("seccomp filters with a listener or new flags")]
     Seccomp,
     #[error("real-time scheduling, or controls of speculation")]
     Scheduling,
-    #[error("POSIX timers and timers of CPU time")]
+    #[error("timers of CPU time, without a signal, or with a high ID")]
     Timer,
     #[error("this use of signal {0}")]
     Signal(i32),
 
     #[error("the mapping at {address:#x}, with flags {flags:#x}")]
     Mapping { address: u64, flags: u64 },
-    #[error("mlockall(2), or a vDSO that has been moved")]
+    #[error("mlockall(2), or a process without a vDSO")]
     AddressSpace,
     #[error("semaphores, message queues, or System V memory that is large or partly mapped")]
     Ipc,
@@ -86,7 +98,7 @@ pub enum Unsupported {
     File(PathBuf),
     #[error("a process at its limit of open files")]
     FullFileTable,
-    #[error("leases, or file locks on mounts that are handed over")]
+    #[error("leases, or hundreds of file locks on mounts that are handed over")]
     Lock,
     #[error("an epoll watch on a descriptor that has been closed")]
     EpollWatch,

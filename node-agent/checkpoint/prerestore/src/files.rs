@@ -5,6 +5,7 @@
 mod epoll;
 mod events;
 mod inet;
+mod inotify;
 mod locks;
 mod pipes;
 mod read;
@@ -13,7 +14,7 @@ mod tables;
 mod tcp;
 mod unix;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use checkpoint_fixups::locks::HeldLock;
@@ -22,16 +23,17 @@ use serde::{Deserialize, Serialize};
 use self::epoll::Epoll;
 use self::events::EventFile;
 use self::inet::InetSocket;
+use self::inotify::Inotify;
 use self::locks::Lock;
 use self::pipes::Pipe;
-pub(crate) use self::read::{check, read};
+pub(crate) use self::read::{Loopback, check, read};
 use self::tables::{Place, Tables};
 use self::unix::UnixSocket;
 use crate::error::{Error, Result};
 use crate::mappings::SharedFds;
 use crate::paths::NamedFile;
-use crate::script::{SCRATCH_FD, Script, call};
-use crate::{INIT, Id};
+use crate::script::{Script, call};
+use crate::{INIT, Id, Inode};
 
 /// Where the copy's init keeps its standard streams.
 const STREAM_FDS: [i32; 3] = [3, 1, 2];
@@ -72,7 +74,9 @@ struct OpenFile {
 #[derive(Debug, Serialize, Deserialize)]
 enum Object {
     Named(Arc<NamedFile>),
-    SharedMemory { inode: u64 },
+    Unnamed { inode: Inode, is_linkable: bool },
+    Inotify(Inotify),
+    Pidfd(Id),
     Pipe { inode: u64 },
     Event(EventFile),
     Epoll(Epoll),
@@ -99,10 +103,9 @@ enum Stage {
     Connections,
 }
 
-/// Frees [`SCRATCH_FD`] in the blank init.
+/// Frees [`crate::script::SCRATCH_FD`] in the blank init.
 pub(crate) fn set_streams_aside(script: &mut Script) {
-    call!(script, dup2(libc::STDIN_FILENO, STREAM_FDS[0]));
-    call!(script, close(SCRATCH_FD));
+    script.keep_scratch_as(STREAM_FDS[0]);
 }
 
 impl Files {
@@ -114,7 +117,25 @@ impl Files {
         self.locks.iter().map(HeldLock::from).collect()
     }
 
-    pub(crate) fn restore(&self, shared: &SharedFds, script: &mut Script) -> Result<()> {
+    pub(crate) fn is_connected(&self, process: Id, fd: i32) -> bool {
+        let object = self.tables[&process].get(&fd).map(|descriptor| &self.open[descriptor.file].object);
+        matches!(object, Some(Object::Inet(socket)) if socket.stage() == Stage::Connections)
+    }
+
+    pub(crate) fn forget_locks(&mut self) {
+        self.locks.clear();
+    }
+
+    pub(crate) fn linkable(&self) -> BTreeSet<Inode> {
+        let inodes = self.open.iter().filter_map(|file| match file.object {
+            Object::Unnamed { inode, is_linkable: true } => Some(inode),
+            _ => None,
+        });
+        inodes.collect()
+    }
+
+    /// Creates the files. Returns a script that activates them, once those of all containers exist.
+    pub(crate) fn restore(&self, shared: &SharedFds, script: &mut Script) -> Result<Script> {
         let held = STREAM_FDS.iter().chain(shared.values()).copied();
         let mut tables = Tables::new(&self.tables, self.open.len(), held, script)?;
         tables.script.switch_to(INIT);
@@ -132,15 +153,17 @@ impl Files {
         }
         tables.complete();
 
+        let mut activation = Script::default();
         for (id, file) in self.open.iter().enumerate() {
             let fd = tables.visit(id);
-            file.activate(fd, tables.lowest_free(), tables.script)?;
+            activation.switch_to(tables.script.thread());
+            file.activate(fd, tables.lowest_free(), &mut activation)?;
         }
         // Closing any descriptor of a file would release its locks, so they come last.
         for lock in &self.locks {
-            lock.restore(script)?;
+            lock.restore(&mut activation)?;
         }
-        Ok(())
+        Ok(activation)
     }
 
     fn create_pipes(&self, streams: &[Place], tables: &mut Tables<'_>) -> Result<()> {
@@ -168,17 +191,23 @@ impl Files {
         &self,
         id: FileId,
         file: &OpenFile,
-        shared: &BTreeMap<u64, Place>,
+        shared: &BTreeMap<Inode, Place>,
         tables: &mut Tables<'_>,
     ) -> Result<()> {
         let flags = file.flags & OPEN_FLAGS;
         let fd = match &file.object {
             Object::Named(named) => tables.open(|fd, script| named.open(flags, fd, script))?,
-            Object::SharedMemory { inode } => {
-                tables.reopen(*shared.get(inode).ok_or(Error::Invalid("memfd"))?, flags)
+            Object::Unnamed { inode, .. } => {
+                tables.reopen(*shared.get(inode).ok_or(Error::Invalid("unnamed file"))?, flags)
             }
             Object::Pipe { .. } => return Err(Error::Invalid("pipe")),
             Object::Event(event) => tables.open(|fd, script| event.create(fd, script))?,
+            Object::Inotify(_) => tables.open(Inotify::create)?,
+            Object::Pidfd(process) => {
+                let fd = tables.next_fd();
+                call!(tables.script, pidfd_open(*process, 0)).returning(fd);
+                fd
+            }
             Object::Epoll(_) => tables.open(Epoll::create)?,
             Object::Inet(socket) => tables.open(|fd, script| socket.create(fd, script))?,
             Object::Unix(socket) => return socket.create(id, &self.open, tables),
@@ -203,6 +232,7 @@ impl OpenFile {
         const F_SETOWN_EX: i32 = 15;
 
         match &self.object {
+            Object::Inotify(inotify) => inotify.restore_watches(fd, script)?,
             Object::Epoll(epoll) => epoll.restore_watches(fd, script),
             Object::Inet(socket) => socket.activate(fd, spare_fd, script)?,
             Object::Unix(socket) => socket.activate(fd, script)?,

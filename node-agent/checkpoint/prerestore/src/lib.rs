@@ -23,6 +23,7 @@
 
 #![forbid(unsafe_code)]
 
+mod aio;
 mod budget;
 mod container;
 mod credentials;
@@ -33,6 +34,7 @@ mod namespaces;
 mod paths;
 mod process;
 mod script;
+mod seccomp;
 mod shared_memory;
 mod signals;
 mod source;
@@ -42,18 +44,27 @@ mod target;
 mod threads;
 mod timers;
 mod tree;
+mod unnamed;
 mod update;
+mod vdso;
 mod x86_64;
 
 pub use budget::UPDATE_BYTES_MAX;
 pub use container::SourceSpec;
 pub use error::{Error, Unsupported};
 pub use source::{FrozenScan, Sink, Source, StoppedThreads};
-pub use state::State;
-pub use target::Target;
+pub use state::TaskState;
+pub use target::{BlankInit, Target};
 pub use update::Update;
+pub use vdso::vdso_image;
 
 /// The ID of a process or thread inside its container. IDs on the host are `i32`s named `pid` or `tid`.
 type Id = u32;
+
+/// A container's number in its task. The main container has the lowest.
+pub type ContainerNumber = u32;
+
+/// The device and inode number of a file on the source.
+type Inode = [u64; 2];
 
 const INIT: Id = 1;

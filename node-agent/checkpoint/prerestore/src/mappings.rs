@@ -8,9 +8,9 @@ mod diff;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
+use checkpoint_inspect::preflight::{is_overwritten, maps_other_version};
 use checkpoint_memory::dirty::{DirtyTracking, read_pages};
 use checkpoint_process::maps::map_files_path;
 use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
@@ -19,11 +19,11 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 pub(crate) use self::diff::{AddressSpace, Change};
-use crate::INIT;
 use crate::error::{Error, Result, Unsupported, require};
 use crate::paths::{Linked, NamedFile, Resolver};
 use crate::script::{SCRATCH_FD, Script, Step, call};
 use crate::x86_64::{SCRATCH, TASK_ADDRESSES};
+use crate::{INIT, Inode};
 
 // The kernel's `VM_*` flags. The lowest three equal `PROT_*`.
 const WRITE: u64 = 1 << 1;
@@ -37,6 +37,7 @@ const LOCKED: u64 = 1 << 13;
 const DONT_EXPAND: u64 = 1 << 18;
 const LOCKED_ON_FAULT: u64 = 1 << 19;
 const NO_RESERVE: u64 = 1 << 21;
+const DROPPABLE: u64 = 1 << 40;
 
 const SET_BY_MMAP: u64 = PROTECTION | SHARED_WRITABLE | SHARED | GROWS_DOWN | NO_RESERVE;
 
@@ -44,6 +45,7 @@ const SET_BY_MMAP: u64 = PROTECTION | SHARED_WRITABLE | SHARED | GROWS_DOWN | NO
 const BOOKKEEPING: u64 = 0b111 << 4 | 1 << 12 | 1 << 20 | 1 << 27;
 
 const MADV_GUARD_INSTALL: i32 = 102;
+const MAP_DROPPABLE: i32 = 8;
 const SET_BY_MADVISE: [(u64, i32); 8] = [
     (1 << 15, libc::MADV_SEQUENTIAL),
     (1 << 16, libc::MADV_RANDOM),
@@ -68,8 +70,17 @@ pub(crate) struct Mapping {
 pub(crate) enum Backing {
     Anonymous,
     File(Arc<NamedFile>),
-    SharedMemory { inode: u64 },
-    SystemV { id: i32 },
+    SharedMemory {
+        inode: Inode,
+    },
+    Deleted {
+        inode: Inode,
+    },
+    /// The kernel may zero these pages at any time, and so may a migration. getrandom(3) has its state there.
+    Droppable,
+    SystemV {
+        id: i32,
+    },
 }
 
 /// All that a process has mapped.
@@ -79,6 +90,8 @@ pub(crate) struct Listing {
     pub(crate) vdso: Vec<Span>,
     pub(crate) early: Vec<Mapping>,
     pub(crate) late: Vec<Mapping>,
+    pub(crate) aio_rings: Vec<Span>,
+    pub(crate) may_have_guards: bool,
     /// Filled in by the scan of the frozen process's pages.
     pub(crate) guards: Vec<Span>,
     advice: Vec<(Span, u64)>,
@@ -96,8 +109,8 @@ pub(crate) struct LateMemory {
     advice: Vec<(Span, u64)>,
 }
 
-/// The descriptors by which the copy's init holds shared memory, by the original's inode number.
-pub(crate) type SharedFds = BTreeMap<u64, i32>;
+/// The descriptors by which the copy's init holds the files without a name.
+pub(crate) type SharedFds = BTreeMap<Inode, i32>;
 
 impl Listing {
     pub(crate) fn read(pid: i32, resolver: &Resolver) -> Result<Self> {
@@ -119,8 +132,9 @@ impl Listing {
 
     /// Returns the mappings that can have private pages, in ascending order.
     pub(crate) fn private(&self) -> Vec<&Mapping> {
+        let all = self.early.iter().chain(&self.late);
         let mut private: Vec<_> =
-            self.early.iter().chain(&self.late).filter(|one| one.is_private()).collect();
+            all.filter(|one| one.is_private() && one.backing != Backing::Droppable).collect();
         private.sort_by_key(|mapping| mapping.span);
         private
     }
@@ -135,18 +149,36 @@ impl Listing {
         }
 
         let backing = match vma.path {
+            0 if vma.flags & DROPPABLE != 0 => Backing::Droppable,
             0 => Backing::Anonymous,
             dentry => match resolver.resolve([0, dentry], || map_files_path(pid, span))? {
-                Linked::Memory(file) => Backing::SharedMemory { inode: file.metadata.ino() },
+                Linked::Unnamed(file) if file.directory.is_some() => {
+                    require(!maps_other_version(&vma, &file.metadata)?, unsupported())?;
+                    Backing::Deleted { inode: file.inode() }
+                }
+                Linked::Unnamed(file) => Backing::SharedMemory { inode: file.inode() },
+                Linked::AioRing => {
+                    self.aio_rings.push(span);
+                    return Ok(());
+                }
                 Linked::SystemV { id } => Backing::SystemV { id },
                 other => Backing::File(other.named()?),
             },
         };
 
+        if let Backing::File(file) = &backing
+            && !file.is_in_image
+        {
+            let is_stale =
+                is_overwritten(&vma, file.path(), &resolver.spec.container, &resolver.spec.upper_dir)?;
+            require(!is_stale, unsupported())?;
+        }
+
         // A seal has forbidden writes, and the copy gets its seals after its mappings.
         require(vma.flags & (SHARED_WRITABLE | MAY_WRITE) != SHARED_WRITABLE, unsupported())?;
 
-        let mut advice = vma.flags & !(SET_BY_MMAP | BOOKKEEPING);
+        self.may_have_guards |= vma.flags & MAY_HAVE_GUARDS != 0;
+        let mut advice = vma.flags & !(SET_BY_MMAP | BOOKKEEPING | DROPPABLE);
         if vma.flags & SHARED == 0 && resolver.spec.tracking == DirtyTracking::WriteProtect {
             // The scan of the pages finds them.
             advice &= !MAY_HAVE_GUARDS;
@@ -157,8 +189,7 @@ impl Listing {
             self.advice.push((span, advice | vma.flags & PROTECTION));
         }
 
-        let offset =
-            if backing == Backing::Anonymous { 0 } else { vma.offset_pages.wrapping_mul(PAGE_BYTES) };
+        let offset = if vma.path == 0 { 0 } else { vma.offset_pages.wrapping_mul(PAGE_BYTES) };
         let mapping = Mapping { span, flags: vma.flags & SET_BY_MMAP, backing, offset };
         if mapping.is_late() {
             self.late.push(mapping)
@@ -180,7 +211,7 @@ impl Mapping {
             Backing::File(file) => !file.is_in_image || self.flags & SHARED_WRITABLE != 0,
             // Shrinking the memory would drop private pages behind the source's back.
             Backing::SharedMemory { .. } => self.is_private(),
-            Backing::SystemV { .. } => true,
+            Backing::Deleted { .. } | Backing::Droppable | Backing::SystemV { .. } => true,
         }
     }
 
@@ -194,9 +225,9 @@ impl Mapping {
         kind |= if self.is_private() { libc::MAP_PRIVATE } else { libc::MAP_SHARED };
 
         match &self.backing {
-            Backing::Anonymous => kind |= libc::MAP_ANONYMOUS,
+            Backing::Anonymous | Backing::Droppable => kind |= libc::MAP_ANONYMOUS,
             Backing::File(file) => file.open(access, SCRATCH_FD, script)?,
-            Backing::SharedMemory { inode } => {
+            Backing::SharedMemory { inode } | Backing::Deleted { inode } => {
                 let fd = shared.get(inode).ok_or(Error::Invalid("shared mapping"))?;
                 script.reopen(INIT, *fd, access).returning(SCRATCH_FD);
             }
@@ -210,7 +241,12 @@ impl Mapping {
 
         call!(script, mmap(span.start, span.bytes(), flags & PROTECTION, kind, SCRATCH_FD, offset))
             .returning(span.start);
-        if self.backing != Backing::Anonymous {
+        if self.backing == Backing::Droppable {
+            // Before Linux 6.11, the ordinary mapping stays.
+            let kind = MAP_DROPPABLE | libc::MAP_ANONYMOUS | libc::MAP_FIXED;
+            call!(script, mmap(span.start, span.bytes(), flags & PROTECTION, kind, -1, 0))
+                .tolerating(libc::EINVAL);
+        } else if self.backing != Backing::Anonymous {
             call!(script, close(SCRATCH_FD));
         }
         Ok(())
@@ -232,10 +268,7 @@ impl Change {
 
 /// The old and the new place may overlap, so the parts take a detour.
 fn move_vdso(from: &[Span], to: &[Span], script: &mut Script) -> Result<()> {
-    require(
-        from.iter().map(|part| part.bytes()).eq(to.iter().map(|part| part.bytes())),
-        Unsupported::Platform,
-    )?;
+    require(from.iter().map(|part| part.bytes()).eq(to.iter().map(|part| part.bytes())), Unsupported::Vdso)?;
 
     let mut parked = Vec::new();
     for part in from {
@@ -244,12 +277,13 @@ fn move_vdso(from: &[Span], to: &[Span], script: &mut Script) -> Result<()> {
     }
 
     for (old, new) in from.iter().zip(&parked).chain(parked.iter().zip(to)) {
-        call!(
-            script,
-            mremap(old.start, old.bytes(), old.bytes(), libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED, new.start)
-        );
+        relocate(old.start, new.start, old.bytes(), script);
     }
     Ok(())
+}
+
+pub(crate) fn relocate(from: u64, to: u64, bytes: u64, script: &mut Script) {
+    call!(script, mremap(from, bytes, bytes, libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED, to));
 }
 
 impl LateMemory {
@@ -284,6 +318,7 @@ impl LateMemory {
         for mapping in &self.mappings {
             mapping.map(shared, script)?;
         }
+
         for (address, bytes) in &self.pages {
             require(*address >= TASK_ADDRESSES.start, Error::Invalid("page"))?;
             script.push(Step::Write { address: *address, bytes: bytes.to_vec() });

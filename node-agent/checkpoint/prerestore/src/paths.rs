@@ -10,9 +10,11 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use checkpoint_memory::dirty::maps::is_shared_memory;
+use dray_linux::mount_view::MountView;
 use rustix::fs::{Mode, OFlags, ResolveFlags, fstat, openat2};
 use serde::{Deserialize, Serialize};
 
+use crate::Inode;
 use crate::budget::Budget;
 use crate::container::SourceSpec;
 use crate::error::{Error, Result, Unsupported, require};
@@ -36,8 +38,9 @@ pub(crate) struct NamedFile {
 #[derive(Debug, Clone)]
 pub(crate) enum Linked {
     Named(Arc<NamedFile>),
-    /// A memfd, or anonymous shared memory.
-    Memory(Arc<MemoryFile>),
+    /// A memfd, anonymous shared memory or a deleted file.
+    Unnamed(Arc<UnnamedFile>),
+    AioRing,
     SystemV {
         id: i32,
     },
@@ -45,9 +48,11 @@ pub(crate) enum Linked {
 }
 
 #[derive(Debug)]
-pub(crate) struct MemoryFile {
+pub(crate) struct UnnamedFile {
     pub(crate) link: PathBuf,
     pub(crate) name: CString,
+    /// Where a deleted file was.
+    pub(crate) directory: Option<PathBuf>,
     pub(crate) metadata: Metadata,
 }
 
@@ -56,6 +61,22 @@ pub(crate) struct Resolver {
     pub(crate) spec: Arc<SourceSpec>,
     pub(crate) budget: Budget,
     known: Mutex<HashMap<[u64; 2], Linked>>,
+}
+
+/// The root of a container's mounts, whichever directory its processes have chosen as theirs.
+pub(crate) struct Root(fs::File);
+
+impl Root {
+    pub(crate) fn of(init: i32) -> io::Result<Self> {
+        fs::File::open(MountView::of(init)?.root()).map(Self)
+    }
+
+    /// Follows no symlink, and triggers no watch.
+    pub(crate) fn metadata(&self, path: &Path) -> io::Result<Metadata> {
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
+        fs::File::from(openat2(&self.0, path, flags, Mode::empty(), resolve)?).metadata()
+    }
 }
 
 impl Resolver {
@@ -75,12 +96,12 @@ impl Resolver {
         Ok(linked)
     }
 
-    /// Returns the shared memory that has been found, by inode number.
-    pub(crate) fn memory_files(&self) -> BTreeMap<u64, Arc<MemoryFile>> {
+    /// Returns the files without a name that have been found.
+    pub(crate) fn unnamed_files(&self) -> BTreeMap<Inode, Arc<UnnamedFile>> {
         let mut files = BTreeMap::new();
         for linked in self.known().values() {
-            if let Linked::Memory(file) = linked {
-                files.insert(file.metadata.ino(), file.clone());
+            if let Linked::Unnamed(file) = linked {
+                files.insert(file.inode(), file.clone());
             }
         }
         files
@@ -110,7 +131,23 @@ impl Resolver {
             }
             Some(name) if is_memory => {
                 let name = CString::new(name.strip_prefix(b"/memfd:").unwrap_or(name))?;
-                Linked::Memory(Arc::new(MemoryFile { link, name, metadata }))
+                Linked::Unnamed(Arc::new(UnnamedFile { link, name, directory: None, metadata }))
+            }
+            Some(b"/[aio]") if !self.is_on_device(Path::new("/"), &metadata)? => Linked::AioRing,
+            Some(former) if metadata.is_file() && metadata.nlink() == 0 => {
+                let former = Path::new(OsStr::from_bytes(former));
+                match former.parent().zip(former.file_name()) {
+                    Some((directory, name)) if self.is_on_device(directory, &metadata)? => {
+                        let name = CString::new(name.as_bytes())?;
+                        Linked::Unnamed(Arc::new(UnnamedFile {
+                            link,
+                            name,
+                            directory: Some(directory.into()),
+                            metadata,
+                        }))
+                    }
+                    _ => Linked::Other(path),
+                }
             }
             None if can_reopen(&metadata) => {
                 let is_stable = self.spec.container.stable_devices.contains(&metadata.dev());
@@ -122,6 +159,12 @@ impl Resolver {
             }
             _ => Linked::Other(path),
         })
+    }
+
+    /// The kernel's own files, such as huge pages, only look as if they had been in a directory.
+    fn is_on_device(&self, directory: &Path, file: &Metadata) -> io::Result<bool> {
+        let found = Root::of(self.spec.container.init)?.metadata(directory);
+        Ok(found.is_ok_and(|found| found.is_dir() && found.dev() == file.dev()))
     }
 
     fn is_in_image(&self, path: &Path) -> bool {
@@ -142,7 +185,8 @@ impl Linked {
     pub(crate) fn unsupported(self) -> Unsupported {
         match self {
             Self::Named(file) => Unsupported::File(file.path().into()),
-            Self::Memory(file) => Unsupported::File(format!("memfd:{}", file.name.to_string_lossy()).into()),
+            Self::Unnamed(file) => file.unsupported(),
+            Self::AioRing => Unsupported::Aio,
             Self::SystemV { .. } => Unsupported::Ipc,
             Self::Other(path) => Unsupported::File(path),
         }
@@ -168,13 +212,10 @@ impl NamedFile {
 
 /// Checks that the paths lead to the same inodes in the root of the copy's `init`.
 pub(crate) fn verify(init: i32, files: &[Arc<NamedFile>]) -> Result<()> {
-    let root = fs::File::open(format!("/proc/{init}/root"))?;
-    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
-
+    let root = Root::of(init)?;
     for file in files {
         let Some(inode) = file.inode else { continue };
-        let found = openat2(&root, &*file.path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve);
-        if !found.and_then(fstat).is_ok_and(|found| found.st_ino == inode) {
+        if !root.metadata(file.path()).is_ok_and(|found| found.ino() == inode) {
             return Err(Error::Differs(format!("the inode of {:?}", file.path)));
         }
     }
@@ -214,10 +255,22 @@ fn can_reopen(file: &Metadata) -> bool {
     file.is_file() || file.is_dir() || (file.file_type().is_char_device() && is_stateless)
 }
 
-impl MemoryFile {
+impl UnnamedFile {
+    pub(crate) fn inode(&self) -> Inode {
+        [self.metadata.dev(), self.metadata.ino()]
+    }
+
+    pub(crate) fn path(&self) -> PathBuf {
+        self.directory.clone().unwrap_or_default().join(OsStr::from_bytes(self.name.as_bytes()))
+    }
+
+    pub(crate) fn unsupported(&self) -> Unsupported {
+        Unsupported::File(self.path())
+    }
+
     /// Nothing keeps the file open, or it would stay in the task's memory after the task has closed it.
     pub(crate) fn open(&self) -> io::Result<fs::File> {
-        checkpoint_memory::dirty::open_unnamed(&self.link, [self.metadata.dev(), self.metadata.ino()])
+        checkpoint_memory::dirty::open_unnamed(&self.link, self.inode())
     }
 }
 

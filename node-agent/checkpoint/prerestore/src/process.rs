@@ -12,7 +12,7 @@ use crate::error::{Result, Unsupported, require};
 use crate::paths::{NamedFile, Resolver};
 use crate::script::{Argument, SCRATCH_FD, Script, Step, call};
 use crate::signals::{Handlers, Pending};
-use crate::timers::{Clocks, IntervalTimer};
+use crate::timers::{Clocks, IntervalTimer, PosixTimers};
 use crate::tree::{self, Node};
 use crate::{Id, threads};
 
@@ -52,6 +52,7 @@ pub(crate) struct Settings {
     is_subreaper: bool,
     handlers: Handlers,
     timer: Option<IntervalTimer>,
+    posix_timers: PosixTimers,
     pending: Pending,
 }
 
@@ -103,6 +104,7 @@ impl Settings {
             is_subreaper: shared.is_set("is_child_subreaper")?,
             handlers: Handlers::read(process)?,
             timer: IntervalTimer::read(shared, host)?,
+            posix_timers: PosixTimers::read(process)?,
             pending: Pending::read(&process.task().follow("signal", "signal_struct")?, "shared_pending")?,
         })
     }
@@ -135,6 +137,7 @@ impl Settings {
 
         self.handlers.restore(script);
         self.pending.restore(script.thread(), None, script)?;
+        self.posix_timers.restore(script)?;
         if let Some(timer) = &self.timer {
             timer.restore(script);
         }
@@ -164,11 +167,7 @@ impl Program {
             *address = mm.get(name)?;
         }
 
-        let saved = words(mm.bytes("saved_auxv")?);
-        let auxiliary_vector: Vec<[u64; 2]> =
-            saved.as_chunks().0.iter().copied().take_while(|[key, _]| *key != libc::AT_NULL).collect();
-        let has_original_vdso = auxiliary_vector.contains(&[libc::AT_SYSINFO_EHDR, mm.get("context.vdso")?]);
-        require(has_original_vdso && !mm.is_set("def_flags")?, Unsupported::AddressSpace)?;
+        require(!mm.is_set("def_flags")?, Unsupported::AddressSpace)?;
 
         let flags: u64 = mm.get("flags")?;
         Ok(Self {
@@ -176,7 +175,7 @@ impl Program {
                 .resolve([file.get("f_path.mnt")?, file.get("f_path.dentry")?], || process.proc_path("exe"))?
                 .named()?,
             landmarks,
-            auxiliary_vector,
+            auxiliary_vector: auxiliary_vector(&mm)?,
             barriers: mm.get("membarrier_state")?,
             coredump_filter: flags >> 2 & 0x1ff,
             disables_huge_pages: flags & HUGE_PAGES_DISABLED != 0,
@@ -207,6 +206,12 @@ impl Program {
         }
         Ok(())
     }
+}
+
+/// Returns the keys and values of getauxval(3).
+pub(crate) fn auxiliary_vector(mm: &KernelStruct) -> Result<Vec<[u64; 2]>> {
+    let saved = words(mm.bytes("saved_auxv")?);
+    Ok(saved.as_chunks().0.iter().copied().take_while(|[key, _]| *key != libc::AT_NULL).collect())
 }
 
 fn is_dumpable(task: &KernelStruct, mm_flags: u64) -> Result<bool> {

@@ -37,6 +37,17 @@ pub(crate) enum Step {
     Spawned(Id),
     /// The preceding calls end the thread.
     Exited,
+    /// The thread's calls since the last other step run beside those of other processes. A series of
+    /// these must begin and end with a `Barrier`, and name each process once.
+    InBackground,
+    /// Waits for all earlier calls.
+    Barrier,
+    /// A call that is made only if the preceding one has returned zero.
+    IfZero(Call),
+    /// Moves the mapping whose address a call has stored at `x86_64::RESULT` to `x86_64::SCRATCH`.
+    MoveToScratch {
+        bytes: u64,
+    },
     /// Gives the thread the registers that it resumes with. It can make no more calls.
     SetRegisters(Box<Registers>),
     Write {
@@ -108,6 +119,15 @@ impl Script {
         }
     }
 
+    /// Skips the last call unless the one before it returns zero.
+    pub(crate) fn if_previous_is_zero(&mut self) {
+        if !self.is_truncated()
+            && let Some((_, Step::Call(call))) = self.steps.pop()
+        {
+            self.push(Step::IfZero(call));
+        }
+    }
+
     /// Lets the last call fail with this error.
     pub(crate) fn tolerating(&mut self, error: i32) {
         self.returning(-error);
@@ -117,6 +137,19 @@ impl Script {
     pub(crate) fn write_file(&mut self, path: &CStr, text: &str) {
         call!(self, open(path, libc::O_WRONLY)).returning(SCRATCH_FD);
         call!(self, write(SCRATCH_FD, text.as_bytes(), text.len())).returning(text.len());
+        call!(self, close(SCRATCH_FD));
+    }
+
+    pub(crate) fn write_at(&mut self, fd: i32, mut offset: u64, bytes: &[u8]) {
+        for chunk in bytes.chunks(CHUNK_BYTES) {
+            call!(self, pwrite64(fd, chunk, chunk.len(), offset)).returning(chunk.len());
+            offset = offset.saturating_add(chunk.len() as u64);
+        }
+    }
+
+    /// Frees [`SCRATCH_FD`] again.
+    pub(crate) fn keep_scratch_as(&mut self, fd: i32) {
+        call!(self, dup2(SCRATCH_FD, fd));
         call!(self, close(SCRATCH_FD));
     }
 

@@ -3,18 +3,17 @@
 
 use std::collections::BTreeMap;
 use std::ffi::CString;
-use std::os::unix::fs::MetadataExt;
 
 use checkpoint_process::ranges::Span;
 use serde::{Deserialize, Serialize};
 
-use crate::INIT;
 use crate::container::SourceSpec;
 use crate::credentials::Owner;
 use crate::error::{Error, Result, require};
 use crate::mappings::SharedFds;
-use crate::paths::MemoryFile;
-use crate::script::{CHUNK_BYTES, SCRATCH_FD, Script, call};
+use crate::paths::UnnamedFile;
+use crate::script::{SCRATCH_FD, Script, call};
+use crate::{INIT, Inode};
 
 /// The descriptors below hold the standard streams.
 const FIRST_FD: i32 = 4;
@@ -23,7 +22,7 @@ const FIRST_FD: i32 = 4;
 pub struct SharedLayout {
     /// Addresses the memory's pages, in place of a process.
     pub(crate) number: u32,
-    pub(crate) inode: u64,
+    pub(crate) inode: Inode,
     pub(crate) name: CString,
     /// Rounded up to whole pages.
     pub(crate) size_bytes: u64,
@@ -31,7 +30,7 @@ pub struct SharedLayout {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SharedState {
-    pub(crate) inode: u64,
+    pub(crate) inode: Inode,
     owner: Owner,
     size_bytes: u64,
     seals: u32,
@@ -41,23 +40,23 @@ pub(crate) struct SharedState {
 #[derive(Debug, Default)]
 pub(crate) struct SharedMemory {
     pub(crate) fds: SharedFds,
-    inodes: BTreeMap<u32, u64>,
+    inodes: BTreeMap<u32, Inode>,
+}
+
+/// Returns a descriptor that init can hold another file by.
+pub(crate) fn next_fd(fds: &SharedFds) -> i32 {
+    fds.values().max().map_or(FIRST_FD, |last| last + 1)
 }
 
 impl SharedMemory {
-    pub(crate) fn next_fd(&self) -> i32 {
-        self.fds.values().max().map_or(FIRST_FD, |last| last + 1)
-    }
-
     pub(crate) fn ensure(&mut self, layout: &SharedLayout, script: &mut Script) -> Result<()> {
         if self.inodes.insert(layout.number, layout.inode).is_none() {
-            let fd = self.next_fd();
+            let fd = next_fd(&self.fds);
             require(self.fds.insert(layout.inode, fd).is_none(), Error::Invalid("shared memory"))?;
 
             script.switch_to(INIT);
             call!(script, memfd_create(&*layout.name, libc::MFD_ALLOW_SEALING)).returning(SCRATCH_FD);
-            call!(script, dup2(SCRATCH_FD, fd));
-            call!(script, close(SCRATCH_FD));
+            script.keep_scratch_as(fd);
         }
 
         let fd = self.select(layout.number, script)?;
@@ -76,9 +75,7 @@ impl SharedMemory {
 
     pub(crate) fn write(&self, number: u32, offset: u64, bytes: &[u8], script: &mut Script) -> Result<()> {
         let fd = self.select(number, script)?;
-        for (chunk, offset) in bytes.chunks(CHUNK_BYTES).zip((offset..).step_by(CHUNK_BYTES)) {
-            call!(script, pwrite64(fd, chunk, chunk.len(), offset)).returning(chunk.len());
-        }
+        script.write_at(fd, offset, bytes);
         Ok(())
     }
 
@@ -99,10 +96,10 @@ impl SharedMemory {
 }
 
 impl SharedState {
-    pub(crate) fn read(file: &MemoryFile, spec: &SourceSpec) -> Result<Self> {
+    pub(crate) fn read(file: &UnnamedFile, spec: &SourceSpec) -> Result<Self> {
         let seals = rustix::fs::fcntl_get_seals(file.open()?)?.bits();
         Ok(Self {
-            inode: file.metadata.ino(),
+            inode: file.inode(),
             owner: Owner::of(&file.metadata, spec)?,
             size_bytes: file.metadata.len(),
             seals,
@@ -115,7 +112,12 @@ impl SharedState {
         script.switch_to(INIT);
         self.owner.restore(fd, script);
         call!(script, ftruncate(fd, self.size_bytes));
-        call!(script, fcntl(fd, libc::F_ADD_SEALS, self.seals));
+        let exec_seal = self.seals & libc::F_SEAL_EXEC.cast_unsigned();
+        if exec_seal != 0 {
+            // Linux 6.1 lacks it.
+            call!(script, fcntl(fd, libc::F_ADD_SEALS, exec_seal)).tolerating(libc::EINVAL);
+        }
+        call!(script, fcntl(fd, libc::F_ADD_SEALS, self.seals & !exec_seal));
         Ok(())
     }
 }

@@ -12,6 +12,8 @@ use crate::x86_64::STUB_SIGNALS;
 
 const MASK_BYTES: usize = 8;
 const SIGINFO_BYTES: usize = 128;
+/// `SIGQUEUE_PREALLOC`. The restored timer queues such a signal again.
+const OF_POSIX_TIMER: u32 = 1;
 
 /// A `struct sigaction`: handler, flags, restorer and mask.
 type Action = [u64; 4];
@@ -74,7 +76,10 @@ impl Pending {
             let signal = queued.get("info.si_signo")?;
             require(can_wait(signal), Unsupported::Signal(signal))?;
             unexplained &= !bit(signal);
-            signals.push((signal, ByteBuf::from(queued.bytes("info")?)));
+
+            if queued.get::<u32>("flags")? & OF_POSIX_TIMER == 0 {
+                signals.push((signal, ByteBuf::from(queued.bytes("info")?)));
+            }
         }
 
         require(unexplained == 0, Unsupported::Signal(unexplained.trailing_zeros().cast_signed() + 1))?;
@@ -98,7 +103,7 @@ impl Pending {
 }
 
 /// Returns whether a signal has no effect while the copy is built.
-fn can_wait(signal: i32) -> bool {
+pub(crate) fn can_wait(signal: i32) -> bool {
     (1..=64).contains(&signal)
         && ![libc::SIGKILL, libc::SIGSTOP, libc::SIGCONT].contains(&signal)
         && !STUB_SIGNALS.contains(&signal)

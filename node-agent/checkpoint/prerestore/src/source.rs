@@ -1,32 +1,27 @@
-//! The source's side: scans the container, and sends what its copy lacks.
+//! The source's side: scans a task's containers, and sends what their copies lack.
 
 mod describe;
+mod follower;
 mod private;
 mod shared;
 mod stop;
 
 use std::collections::BTreeMap;
-use std::io::{self, ErrorKind};
-use std::sync::Arc;
 use std::time::Duration;
 
 use checkpoint_memory::dirty::PageBatch;
-use checkpoint_process::threads::map_in_parallel;
 use tracing::instrument;
 
-use self::private::{Mirror, Original};
-use self::shared::SharedFiles;
+use self::describe::Describer;
+use self::follower::{ContainerScan, Follower};
 pub use self::stop::StoppedThreads;
-use crate::container::{Container, PidNamespace, Process, SourceSpec};
-use crate::error::{Error, Result, Unsupported, require};
-use crate::mappings::{Backing, Listing};
-use crate::paths::Resolver;
-use crate::state::State;
+use crate::ContainerNumber;
+use crate::container::SourceSpec;
+use crate::error::{Result, Unsupported};
+use crate::state::TaskState;
 use crate::timers::Clocks;
-use crate::tree::{self, Tree};
 use crate::update::Update;
 use crate::x86_64::Platform;
-use crate::{INIT, Id};
 
 /// The ordered stream to the target.
 pub trait Sink {
@@ -37,208 +32,107 @@ pub trait Sink {
     fn allowance(&mut self) -> u64;
 }
 
-/// Follows a container from round to round. Dropping it ends the dirty tracking, which takes time.
+/// Follows a task from round to round. Dropping it ends the dirty tracking, which takes time.
 pub struct Source {
-    spec: Arc<SourceSpec>,
-    namespace: PidNamespace,
-    /// The processes at the last scan.
-    originals: BTreeMap<Id, Original>,
-    /// The processes that the target has. Empty until the first round.
-    mirrors: BTreeMap<Id, Mirror>,
-    shared: SharedFiles,
+    containers: BTreeMap<ContainerNumber, Follower>,
+    replaces_vdso: bool,
+    has_begun: bool,
 }
 
-/// The exact scan of a frozen container.
-pub struct FrozenScan {
-    container: Container,
-    listings: BTreeMap<Id, Listing>,
-    resolver: Resolver,
-}
+/// The exact scan of a frozen task.
+pub struct FrozenScan(Vec<ContainerScan>);
 
 impl Source {
-    /// Fails for most containers that the freeze would find [`Unsupported`]. This has no effect on them.
-    pub fn new(spec: SourceSpec) -> Result<Self> {
-        const ATTEMPTS: usize = 3;
+    /// Fails for most tasks that the freeze would find [`Unsupported`]. This has no effect on them.
+    pub fn new(specs: BTreeMap<ContainerNumber, SourceSpec>) -> Result<Self> {
+        let followers = specs.into_iter().map(|(number, spec)| Ok((number, Follower::new(spec)?)));
+        Ok(Self { containers: followers.collect::<Result<_>>()?, replaces_vdso: true, has_begun: false })
+    }
 
-        let source = Self {
-            namespace: PidNamespace::of(spec.container.init)?,
-            spec: Arc::new(spec),
-            originals: BTreeMap::new(),
-            mirrors: BTreeMap::new(),
-            shared: SharedFiles::default(),
-        };
-
-        // What changes while it is read can look like anything, but hardly the same each time.
-        let mut reasons = Vec::new();
-        while reasons.len() < ATTEMPTS {
-            match describe::check(&source.running_container()?, &source.spec) {
-                Err(Error::Unsupported(reason)) if reason != Unsupported::Unsettled => reasons.push(reason),
-                Err(Error::Os(cause)) if cause.kind() == ErrorKind::Unsupported => return Err(cause.into()),
-                _ => return Ok(source),
-            }
-        }
-        reasons.dedup();
-        match &reasons[..] {
-            [reason] => Err(reason.clone().into()),
-            _ => Ok(source),
-        }
+    /// Saves work if the target has the same [`crate::vdso_image`]. Call this before the first round.
+    pub fn set_target_vdso(&mut self, image: &[u8]) {
+        self.replaces_vdso = !crate::vdso_image().is_ok_and(|own| own == image);
     }
 
     /// Returns whether a round has been sent.
     pub fn has_begun(&self) -> bool {
-        !self.mirrors.is_empty()
+        self.has_begun
     }
 
-    /// Scans the running container. Returns at most how many bytes of memory the next round sends.
+    /// Scans the running task. Returns at most how many bytes of memory the next round sends.
     pub fn scan(&mut self) -> Result<u64> {
-        let container = self.running_container()?;
-        let resolver = Resolver::new(&self.spec);
-
-        for (process, mut original) in self.take_originals(&container) {
-            // A process that can't be scanned is most likely exiting.
-            if original.scan(process, &resolver).is_ok() {
-                self.originals.insert(process.id, original);
-            }
-        }
-        self.shared.find(&resolver);
-        self.shared.compare_running();
-
-        let private = self.originals.iter().map(|(id, original)| original.unsent_bytes(self.mirrors.get(id)));
-        Ok(private.sum::<u64>() + self.shared.unsent_bytes())
-    }
-
-    /// Scans the frozen container. If it is thawed again, the rounds can go on.
-    #[instrument(level = "debug", skip_all)]
-    pub fn scan_frozen(&mut self) -> Result<FrozenScan> {
-        let processes =
-            map_in_parallel(self.spec.container.freezer.pids()?, |pid| Process::read(pid, self.namespace));
-        let container = processes.into_iter().collect::<Result<Container>>()?;
-        let resolver = Resolver::new(&self.spec);
-
-        let scanned = map_in_parallel(self.take_originals(&container), |(process, mut original)| {
-            (process.id, original.scan_frozen(process, &resolver), original)
-        });
-        let mut listings = Vec::new();
-        for (id, listing, original) in scanned {
-            self.originals.insert(id, original);
-            listings.push(listing.map(|listing| (id, listing)));
-        }
-        self.shared.find(&resolver);
-
-        Ok(FrozenScan { container, listings: listings.into_iter().collect::<Result<_>>()?, resolver })
-    }
-
-    /// Reads the state of the frozen container, whose network must be cut off.
-    #[instrument(level = "debug", skip_all)]
-    pub fn describe(&self, scan: &FrozenScan, threads: &StoppedThreads) -> Result<State> {
-        let state = describe::read(self, scan, threads)?;
-
-        // Even a frozen process can be killed, and then its structs may have been freed while they were read.
-        for process in scan.container.0.values() {
-            let mm = process.threads[0].handle.read()?.get::<u64>("mm")?;
-            require(mm == process.task().get::<u64>("mm")?, Unsupported::Unsettled)?;
-        }
-        Ok(state)
+        self.containers.values_mut().map(Follower::scan).sum()
     }
 
     /// Brings the copy up to the last scan, or as far as the sink allows.
     pub fn send(&mut self, sink: &mut dyn Sink) -> Result<()> {
-        self.send_processes(sink)?;
-        self.shared.send_pages(sink)
+        self.send_each(sink, Follower::send)
+    }
+
+    /// Freezes the task. After an error, each container may be frozen or running.
+    pub fn freeze(&self) -> Result<Vec<StoppedThreads>> {
+        self.containers
+            .values()
+            .map(|one| StoppedThreads::freeze(&one.spec.container.freezer, self.replaces_vdso))
+            .collect()
+    }
+
+    /// Scans the frozen task. If it is thawed again, the rounds can go on.
+    pub fn scan_frozen(&mut self) -> Result<FrozenScan> {
+        self.containers.values_mut().map(Follower::scan_frozen).collect::<Result<_>>().map(FrozenScan)
+    }
+
+    /// Reads the state of the frozen task, whose network must be cut off.
+    #[instrument(level = "debug", skip_all)]
+    pub fn describe(&self, FrozenScan(scans): &FrozenScan, threads: &[StoppedThreads]) -> Result<TaskState> {
+        let main = scans.first().ok_or(Unsupported::Unsettled)?;
+        let mut describer = Describer::new(&main.container, self.replaces_vdso)?;
+
+        let mut states = BTreeMap::new();
+        for ((&number, follower), (scan, threads)) in self.containers.iter().zip(scans.iter().zip(threads)) {
+            states.insert(number, describer.read(follower, scan, threads)?);
+        }
+        describer.finish()?;
+        Ok(TaskState(states))
     }
 
     /// Brings the copy up to [`Self::scan_frozen`], completely.
-    #[instrument(level = "debug", skip_all)]
     pub fn send_frozen(&mut self, sink: &mut dyn Sink) -> Result<()> {
-        self.send_processes(sink)?;
-        self.shared.compare_frozen()?;
-        self.shared.send_pages(sink)?;
-
-        let is_complete = self.originals.keys().eq(self.mirrors.keys())
-            && self.originals.values().all(Original::is_sent)
-            && self.shared.unsent_bytes() == 0;
-        require(is_complete, io::Error::other("failed to read all of the frozen container's memory"))
+        self.send_each(sink, Follower::send_frozen)
     }
 
-    /// Returns the size of the container's memory at the last scan.
+    /// Returns the size of the task's memory at the last scan.
     pub fn memory_bytes(&self) -> u64 {
-        self.originals.values().map(|original| original.present.bytes()).sum::<u64>() + self.shared.bytes()
+        self.containers.values().map(Follower::memory_bytes).sum()
     }
 
     /// Returns how long it takes to find the changes in shared memory, which the freeze must do too.
     pub fn compare_time(&self) -> Duration {
-        self.shared.compare_time
+        self.containers.values().map(|one| one.shared.compare_time).sum()
     }
 
-    fn send_processes(&mut self, sink: &mut dyn Sink) -> Result<()> {
-        if !self.has_begun() {
-            sink.update(&Update::Begin {
-                platform: Platform::of_this_node()?,
-                clocks: Clocks::of(self.spec.container.init)?,
-            })?;
-            self.mirrors.insert(INIT, Mirror::blank_init());
-        }
-
-        let order = self.send_exits(sink)?;
-        self.shared.send_layouts(sink)?;
-
-        // A parent gets its pages first, so that a new child shares those that they have in common.
-        for id in order {
-            let Some(original) = self.originals.get_mut(&id) else { continue };
-            let mut mirror = match self.mirrors.remove(&id) {
-                Some(mirror) => mirror,
-                None if sink.allowance() == 0 => break,
-                None => self.mirrors[&original.layout.node.parent].fork(original),
-            };
-            let sent = original.send(id, &mut mirror, sink);
-            self.mirrors.insert(id, mirror);
-            sent?;
-        }
-
-        let mappings = || self.mirrors.values().flat_map(|mirror| &mirror.layout.mappings);
-        self.shared
-            .send_removals(|inode| mappings().any(|one| one.backing == Backing::SharedMemory { inode }), sink)
-    }
-
-    /// Removes what the copy has too much, and returns the processes that it should have, in order.
-    fn send_exits(&mut self, sink: &mut dyn Sink) -> Result<Vec<Id>> {
-        let order =
-            tree::creation_order(&self.originals.iter().map(|(id, one)| (*id, &one.layout.node)).collect());
-        if order.is_empty() {
-            return Ok(order);
-        }
-
-        let have: Tree<'_> = self.mirrors.iter().map(|(id, mirror)| (*id, &mirror.layout.node)).collect();
-        let want: Tree<'_> = order.iter().map(|id| (*id, &self.originals[id].layout.node)).collect();
-        let exits = tree::plan_exits(&have, &want);
-
-        for (process, thread) in &exits {
-            if process == thread {
-                self.mirrors.remove(process);
-            } else if let Some(mirror) = self.mirrors.get_mut(process) {
-                mirror.layout.node.threads.remove(thread);
+    fn send_each(
+        &mut self,
+        sink: &mut dyn Sink,
+        send: fn(&mut Follower, &mut dyn Sink) -> Result<()>,
+    ) -> Result<()> {
+        if !self.has_begun {
+            let mut clocks = BTreeMap::new();
+            for (&number, follower) in &self.containers {
+                clocks.insert(number, Clocks::of(follower.spec.container.init)?);
             }
+            sink.update(&Update::Begin {
+                platform: Platform::of_this_node(),
+                replaces_vdso: self.replaces_vdso,
+                clocks,
+            })?;
+            self.has_begun = true;
         }
-        if !exits.is_empty() {
-            sink.update(&Update::Exits(exits))?;
+
+        for (&number, follower) in &mut self.containers {
+            sink.update(&Update::Select(number))?;
+            send(follower, sink)?;
         }
-        Ok(order)
-    }
-
-    fn running_container(&self) -> Result<Container> {
-        let pids = self.spec.container.freezer.pids()?;
-        Ok(pids.into_iter().flat_map(|pid| Process::read(pid, self.namespace)).collect())
-    }
-
-    /// Pairs each process with what is known of it, and forgets the others.
-    fn take_originals<'a>(&mut self, container: &'a Container) -> Vec<(&'a Process, Original)> {
-        let mut known = std::mem::take(&mut self.originals);
-
-        let mut pairs = Vec::new();
-        for (id, process) in &container.0 {
-            let same = known.remove(id).filter(|original| original.pid() == process.pid);
-            pairs.push((process, same.unwrap_or_else(|| Original::new(process, self.spec.tracking))));
-        }
-        pairs
+        Ok(())
     }
 }

@@ -7,6 +7,8 @@ use checkpoint_fixups::locks::HeldLock;
 use checkpoint_inspect::spec::RestoreSecurityContext;
 use serde::{Deserialize, Serialize};
 
+use crate::aio::AioContext;
+use crate::budget::ZOMBIES_MAX;
 use crate::error::{Error, Result, require};
 use crate::files::Files;
 use crate::mappings::{LateMemory, SharedFds};
@@ -14,23 +16,31 @@ use crate::namespaces::{DevLinks, Namespaces};
 use crate::paths::NamedFile;
 use crate::process::{Limits, Settings, Zombie};
 use crate::script::{Script, Step, call};
-use crate::shared_memory::SharedState;
+use crate::seccomp::Filters;
+use crate::shared_memory::{SharedState, next_fd};
 use crate::system_v::Segment;
 use crate::threads::ThreadState;
 use crate::timers::Clocks;
-use crate::tree::{self, Tree};
+use crate::tree::{self, Origin, Tree};
+use crate::unnamed::SmallFile;
+use crate::vdso::{Proxy, Replacement};
 use crate::x86_64::{Registers, STUB};
-use crate::{INIT, Id};
+use crate::{ContainerNumber, INIT, Id};
+
+/// The states of a task's containers.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct TaskState(pub(crate) BTreeMap<ContainerNumber, State>);
 
 /// What a copy with the right layout lacks to become the frozen container.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct State {
+pub(crate) struct State {
     pub(crate) clocks: Clocks,
     /// The memory of several processes. Siblings may share pages that their copies don't.
     pub(crate) anonymous_bytes: Option<u64>,
     pub(crate) namespaces: Namespaces,
     pub(crate) segments: Vec<Segment>,
     pub(crate) shared_memory: Vec<SharedState>,
+    pub(crate) small_files: Vec<SmallFile>,
     pub(crate) processes: BTreeMap<Id, ProcessState>,
     pub(crate) zombies: Vec<Zombie>,
     /// The group of each process that has left the first group of its session.
@@ -43,6 +53,10 @@ pub struct State {
 pub(crate) struct ProcessState {
     pub(crate) settings: Settings,
     pub(crate) memory: LateMemory,
+    pub(crate) aio: Vec<AioContext>,
+    /// Set if the target has another vDSO.
+    pub(crate) vdso: Option<Proxy>,
+    pub(crate) filters: Filters,
     /// Starts with the main thread.
     pub(crate) threads: Vec<(ThreadState, Registers)>,
 }
@@ -53,26 +67,62 @@ pub(crate) struct Baseline {
     pub(crate) sandbox: RestoreSecurityContext,
     pub(crate) limits: Limits,
     pub(crate) dev: DevLinks,
+    pub(crate) vdso: Option<Replacement>,
+}
+
+impl TaskState {
+    pub fn locks(&self) -> BTreeMap<ContainerNumber, Vec<HeldLock>> {
+        self.0.iter().map(|(number, state)| (*number, state.files.locks())).collect()
+    }
+
+    /// Leaves the file locks to the caller, because the original still holds them.
+    pub fn take_locks(&mut self) -> BTreeMap<ContainerNumber, Vec<HeldLock>> {
+        let locks = self.locks();
+        for state in self.0.values_mut() {
+            state.files.forget_locks();
+        }
+        locks
+    }
 }
 
 impl State {
-    pub fn locks(&self) -> Vec<HeldLock> {
-        self.files.locks()
+    /// Ends each connect(2) whose handshake has completed since the thread stopped. A repetition would
+    /// fail with `EISCONN`.
+    pub(crate) fn complete_connects(&mut self) {
+        for (&id, process) in &mut self.processes {
+            for (_, registers) in &mut process.threads {
+                registers.complete_connect(|fd| self.files.is_connected(id, fd));
+            }
+        }
     }
 
-    pub(crate) fn plan(&self, tree: &Tree<'_>, shared: &SharedFds, baseline: &Baseline) -> Result<Script> {
+    /// The second script lets connections send, so it must wait for the first of all containers.
+    pub(crate) fn plan(
+        &self,
+        tree: &Tree<'_>,
+        shared: &SharedFds,
+        baseline: &Baseline,
+    ) -> Result<[Script; 2]> {
         self.ensure_covers(tree)?;
 
-        let mut script = Script::default();
-        script.switch_to(INIT);
-        self.namespaces.restore(&baseline.dev, &mut script)?;
-        self.restore_relatives(&mut script);
-        self.restore_memory(shared, &mut script)?;
-        self.files.restore(shared, &mut script)?;
+        let mut first = Script::default();
+        first.switch_to(INIT);
+        self.namespaces.restore(&baseline.dev, &mut first)?;
+        let held = self.create_small_files(shared.clone(), &mut first)?;
+        self.restore_relatives(tree.clone(), &mut first);
+        self.restore_memory(&held, baseline, &mut first)?;
+
+        let mut second = self.files.restore(&held, &mut first)?;
+        second.push(Step::Barrier);
         for (&id, process) in &self.processes {
-            process.finish(id, baseline, &mut script)?;
+            process.finish(id, baseline, &mut second)?;
         }
-        Ok(script)
+        second.push(Step::Barrier);
+        for (thread, registers) in self.processes.values().flat_map(|process| &process.threads) {
+            second.switch_to(thread.id);
+            second.push(Step::SetRegisters(Box::new(registers.clone())));
+        }
+        Ok([first, second])
     }
 
     /// A thread that was left out would keep all capabilities.
@@ -88,38 +138,53 @@ impl State {
             require(is_same, Error::Invalid("set of threads"))?;
         }
         require(
-            self.zombies.iter().all(|zombie| tree.contains_key(&zombie.node.parent)),
+            self.zombies.len() <= ZOMBIES_MAX
+                && self.zombies.iter().all(|zombie| zombie.node.has_parent_in(tree)),
             Error::Invalid("zombie"),
         )
     }
 
-    fn restore_relatives(&self, script: &mut Script) {
-        for zombie in &self.zombies {
-            tree::fork(zombie.id, &zombie.node, script);
+    fn create_small_files(&self, mut held: SharedFds, script: &mut Script) -> Result<SharedFds> {
+        let linkable = self.files.linkable();
+        for (file, fd) in self.small_files.iter().zip(next_fd(&held)..) {
+            require(held.insert(file.inode, fd).is_none(), Error::Invalid("unnamed file"))?;
+            file.create(fd, linkable.contains(&file.inode), script)?;
         }
+        Ok(held)
+    }
 
-        let (leaders, members): (Vec<_>, Vec<_>) = self.groups.iter().partition(|(id, group)| id == group);
-        for (&id, &group) in leaders.into_iter().chain(members) {
-            script.switch_to(id);
-            call!(script, setpgid(0, group));
+    fn restore_relatives<'a>(&'a self, mut tree: Tree<'a>, script: &mut Script) {
+        for Zombie { id, node, .. } in &self.zombies {
+            tree::fork(*id, node, Origin::of(*id, node, &tree), script);
+            tree.insert(*id, node);
         }
-
+        tree::join_groups(&self.groups, script);
         for zombie in &self.zombies {
             zombie.exit(script);
         }
     }
 
-    fn restore_memory(&self, shared: &SharedFds, script: &mut Script) -> Result<()> {
+    fn restore_memory(&self, shared: &SharedFds, baseline: &Baseline, script: &mut Script) -> Result<()> {
         script.switch_to(INIT);
         for segment in &self.segments {
             segment.create(script)?;
         }
 
+        script.push(Step::Barrier);
+
         for (&id, process) in &self.processes {
             script.switch_to(id);
             process.memory.restore(shared, script)?;
+            for context in &process.aio {
+                context.restore(script)?;
+            }
+            if let Some(replacement) = &baseline.vdso {
+                process.vdso.as_ref().ok_or(Error::Invalid("vDSO"))?.restore(replacement, script)?;
+            }
             process.settings.restore_before_files(script)?;
+            script.push(Step::InBackground);
         }
+        script.push(Step::Barrier);
 
         for segment in &self.segments {
             segment.mark(script);
@@ -136,15 +201,16 @@ impl ProcessState {
         script.switch_to(id);
         self.settings.restore_after_files(&baseline.limits, script)?;
 
+        self.filters.restore_shared(script);
+
         // The main thread goes last, and removes the stub.
-        for (thread, registers) in self.threads.iter().rev() {
+        for (thread, _) in self.threads.iter().rev() {
+            self.filters.restore_thread(thread.id, script);
             thread.restore(id, &baseline.sandbox, script)?;
-            if thread.id == id {
-                self.settings.restore_after_threads(script);
-                call!(script, munmap(STUB.start, STUB.bytes()));
-            }
-            script.push(Step::SetRegisters(Box::new(registers.clone())));
         }
+        self.settings.restore_after_threads(script);
+        call!(script, munmap(STUB.start, STUB.bytes()));
+        script.push(Step::InBackground);
         Ok(())
     }
 }

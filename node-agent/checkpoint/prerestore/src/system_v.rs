@@ -1,11 +1,12 @@
 //! Small System V shared memory segments (sysvipc(7)), such as the one that PostgreSQL uses as a lock.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
-use std::panic::resume_unwind;
 
 use checkpoint_process::maps::map_files_path;
 use checkpoint_process::ranges::PAGE_BYTES;
+use dray_linux::process::on_own_thread;
 use nix::sched::{CloneFlags, setns};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
@@ -28,20 +29,45 @@ pub(crate) struct Segment {
     bytes: ByteBuf,
 }
 
-/// `mappings` are the late mappings of all processes.
-pub(crate) fn read(init: &Process, mappings: &[(i32, &Mapping)], spec: &SourceSpec) -> Result<Vec<Segment>> {
-    let namespace = init.task().follow("nsproxy", "nsproxy")?.follow("ipc_ns", "ipc_namespace")?;
-    // Three structs, each of which starts with its number of objects.
-    let tables = namespace.bytes("ids")?;
-    let [has_semaphores, has_queues, has_segments] =
-        [0, 1, 2].map(|table| tables[table * tables.len() / 3..][..4] != [0; 4]);
-    require(!has_semaphores && !has_queues && !namespace.is_set("mq_queues_count")?, Unsupported::Ipc)?;
-    if !has_segments {
-        return Ok(Vec::new());
+/// The segments of a task that none of its containers has claimed yet: lines of `/proc/sysvipc/shm`, by ID.
+pub(crate) struct Unclaimed(BTreeMap<i32, String>);
+
+impl Unclaimed {
+    pub(crate) fn read(init: &Process) -> Result<Self> {
+        let namespace = init.task().follow("nsproxy", "nsproxy")?.follow("ipc_ns", "ipc_namespace")?;
+        // Three structs, each of which starts with its number of objects.
+        let tables = namespace.bytes("ids")?;
+        let [has_semaphores, has_queues, has_segments] =
+            [0, 1, 2].map(|table| tables[table * tables.len() / 3..][..4] != [0; 4]);
+        require(!has_semaphores && !has_queues && !namespace.is_set("mq_queues_count")?, Unsupported::Ipc)?;
+
+        let mut lines = BTreeMap::new();
+        if has_segments {
+            for line in in_namespace_of(init.pid, || fs::read_to_string("/proc/sysvipc/shm"))?.lines().skip(1)
+            {
+                let id = line.split_ascii_whitespace().nth(1).and_then(|id| id.parse().ok());
+                lines.insert(id.ok_or(Unsupported::Ipc)?, line.to_owned());
+            }
+        }
+        Ok(Self(lines))
     }
 
-    let table = in_namespace_of(init.pid, || fs::read_to_string("/proc/sysvipc/shm"))?;
-    table.lines().skip(1).map(|line| Segment::read(line, mappings, spec)).collect()
+    /// Takes the segments of a container. `mappings` are the late mappings of all its processes.
+    pub(crate) fn claim(&mut self, mappings: &[(i32, &Mapping)], spec: &SourceSpec) -> Result<Vec<Segment>> {
+        let mut ids = BTreeSet::new();
+        for (_, mapping) in mappings {
+            if let Backing::SystemV { id } = mapping.backing {
+                ids.insert(id);
+            }
+        }
+        ids.iter()
+            .map(|id| Segment::read(&self.0.remove(id).ok_or(Unsupported::Ipc)?, mappings, spec))
+            .collect()
+    }
+
+    pub(crate) fn ensure_empty(&self) -> Result<()> {
+        require(self.0.is_empty(), Unsupported::Ipc)
+    }
 }
 
 /// Sets the ID of the next segment that a process creates.
@@ -107,11 +133,8 @@ impl Segment {
 
 fn in_namespace_of<T: Send>(pid: i32, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     let namespace = File::open(format!("/proc/{pid}/ns/ipc"))?;
-    std::thread::scope(|scope| {
-        let thread = scope.spawn(|| {
-            setns(namespace, CloneFlags::CLONE_NEWIPC)?;
-            work()
-        });
-        thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+    on_own_thread(|| {
+        setns(namespace, CloneFlags::CLONE_NEWIPC)?;
+        work()
     })
 }

@@ -60,10 +60,7 @@ impl ThreadState {
         for shared in ["files", "fs", "nsproxy"] {
             require(task.bytes(shared)? == process.task().bytes(shared)?, Unsupported::CloneFlags)?;
         }
-        require(
-            task.get::<usize>("seccomp.filter_count")? == spec.sandbox.filters.len(),
-            Unsupported::Seccomp,
-        )?;
+
         let flags: u64 = task.get("atomic_flags")?;
         require(flags & SPECULATION_CONTROLS == 0, Unsupported::Scheduling)?;
         let personality = task.get("personality")?;
@@ -72,7 +69,8 @@ impl ThreadState {
         Ok(Self {
             id: thread.id,
             name: name(task)?,
-            credentials: Credentials::read(&task.follow("cred", "cred")?, spec)?,
+            // While a running thread reads a file, overlayfs replaces `cred` with its mounter's.
+            credentials: Credentials::read(&task.follow("real_cred", "cred")?, spec)?,
             no_new_privileges: flags & NO_NEW_PRIVILEGES != 0,
             personality,
             scheduling: Scheduling::read(thread)?,

@@ -1,6 +1,8 @@
-//! Clocks (time_namespaces(7)) and the interval timer (setitimer(2)).
+//! Clocks (time_namespaces(7)) and the timers that send signals (setitimer(2), timer_create(2)).
 //!
 //! The copy's clocks are set once, before it has a second thread, and run on through the freeze.
+
+mod posix;
 
 use std::fs;
 use std::io;
@@ -10,9 +12,12 @@ use checkpoint_process::kernel::KernelStruct;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::posix::PosixTimers;
 use crate::error::{Result, Unsupported, require};
 use crate::script::{SCRATCH_FD, Script, call};
 
+/// The clocks that timers may use.
+pub(crate) const CLOCKS: [i32; 3] = [libc::CLOCK_REALTIME, libc::CLOCK_MONOTONIC, libc::CLOCK_BOOTTIME];
 const SECOND_NS: i64 = 1_000_000_000;
 
 /// Readings of the two clocks that a time namespace shifts, or their offsets.
@@ -92,9 +97,6 @@ impl Clocks {
 impl IntervalTimer {
     /// Reads a `signal_struct`. The pending signals must be read later, or an expiry could be missed.
     pub(crate) fn read(shared: &KernelStruct, host: Clocks) -> Result<Option<Self>> {
-        // The list of POSIX timers is circular before Linux 6.12.
-        let first = crate::container::words(shared.bytes("posix_timers")?)[0];
-        require(first == 0 || first == shared.address_of("posix_timers")?, Unsupported::Timer)?;
         require(shared.bytes("it")?.iter().all(|byte| *byte == 0), Unsupported::Timer)?;
 
         let interval = Duration::from_nanos(shared.get("it_real_incr")?);
@@ -120,6 +122,11 @@ impl IntervalTimer {
         ];
         call!(script, setitimer(libc::ITIMER_REAL, itimerval, 0));
     }
+}
+
+/// Returns a `struct itimerspec`.
+pub(crate) fn itimerspec(interval: Duration, value: Duration) -> [u64; 4] {
+    [interval.as_secs(), interval.subsec_nanos().into(), value.as_secs(), value.subsec_nanos().into()]
 }
 
 /// Returns whether a member that is a `struct hrtimer` has yet to expire.

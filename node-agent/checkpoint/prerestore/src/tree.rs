@@ -19,6 +19,7 @@ const THREAD_FLAGS: i32 = libc::CLONE_VM
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Node {
     pub(crate) parent: Id,
+    pub(crate) parent_thread: Id,
     pub(crate) session: Id,
     /// All but the main thread.
     pub(crate) threads: BTreeSet<Id>,
@@ -26,24 +27,76 @@ pub(crate) struct Node {
 
 pub(crate) type Tree<'a> = BTreeMap<Id, &'a Node>;
 
+/// Who creates a process, and so gives it its session.
+#[derive(Clone, Copy)]
+pub(crate) enum Origin {
+    Parent,
+    /// A daemon has forked twice, and its session has no other member yet. A short-lived leader stands in.
+    FormerLeader,
+    Sibling(Id),
+}
+
+impl Origin {
+    /// `existing` are the processes that the copy has so far.
+    pub(crate) fn of(id: Id, node: &Node, existing: &Tree<'_>) -> Self {
+        if node.session == id || node.inherits_session(existing) {
+            return Self::Parent;
+        }
+        let sibling = existing.iter().find(|(_, other)| other.has_place_of(node));
+        sibling.map_or(Self::FormerLeader, |(id, _)| Self::Sibling(*id))
+    }
+
+    /// Returns the process whose memory the new one starts with.
+    pub(crate) fn template(self, node: &Node) -> Id {
+        match self {
+            Self::Parent | Self::FormerLeader => node.parent,
+            Self::Sibling(id) => id,
+        }
+    }
+}
+
 impl Node {
     pub(crate) fn of(process: &Process) -> Self {
         let threads = process.threads[1..].iter().map(|thread| thread.id).collect();
-        Self { parent: process.parent, session: process.session, threads }
+        Self {
+            parent: process.parent,
+            parent_thread: process.parent_thread,
+            session: process.session,
+            threads,
+        }
     }
 
     pub(crate) fn blank_init() -> Self {
-        Self { parent: 0, session: INIT, threads: BTreeSet::new() }
+        Self { parent: 0, parent_thread: 0, session: INIT, threads: BTreeSet::new() }
+    }
+
+    pub(crate) fn has_parent_in(&self, tree: &Tree<'_>) -> bool {
+        tree.get(&self.parent).is_some_and(|parent| {
+            self.parent_thread == self.parent || parent.threads.contains(&self.parent_thread)
+        })
+    }
+
+    fn inherits_session(&self, tree: &Tree<'_>) -> bool {
+        tree.get(&self.parent).is_some_and(|parent| parent.session == self.session)
+    }
+
+    fn has_place_of(&self, other: &Self) -> bool {
+        (self.parent, self.parent_thread, self.session) == (other.parent, other.parent_thread, other.session)
     }
 }
 
 /// Lists the processes that forking can recreate, parents first. No ID is used twice, although a
 /// running container may have reused one while it was read.
 pub(crate) fn creation_order(tree: &Tree<'_>) -> Vec<Id> {
+    let mut nodes: Vec<_> =
+        tree.iter().filter(|(_, node)| node.session != 0 && node.has_parent_in(tree)).collect();
+    nodes.sort_by_key(|(id, node)| node.session != **id);
+
+    // A session passes only to children and siblings, from its leader or else its first member.
+    let mut founders = tree.clone();
     let mut children = BTreeMap::<Id, Vec<Id>>::new();
-    for (&id, node) in tree {
-        let inherits_session = tree.get(&node.parent).is_some_and(|parent| parent.session == node.session);
-        if node.session == id || inherits_session {
+    for (&id, node) in nodes {
+        if node.inherits_session(tree) || founders.entry(node.session).or_insert(node).has_place_of(node) {
             children.entry(node.parent).or_default().push(id);
         }
     }
@@ -68,10 +121,11 @@ pub(crate) fn plan_exits(have: &Tree<'_>, want: &Tree<'_>) -> Vec<(Id, Id)> {
     let mut kept = BTreeSet::from([0]);
     for id in creation_order(have) {
         let old = have[&id];
+        // A session's members would keep its leader's ID from being used again.
+        let blocks_leader =
+            old.session != id && want.contains_key(&old.session) && !kept.contains(&old.session);
         match want.get(&id) {
-            Some(new)
-                if kept.contains(&old.parent) && (old.parent, old.session) == (new.parent, new.session) =>
-            {
+            Some(new) if kept.contains(&old.parent) && old.has_place_of(new) && !blocks_leader => {
                 kept.insert(id);
                 exits.extend(old.threads.difference(&new.threads).map(|thread| (id, *thread)));
             }
@@ -83,15 +137,50 @@ pub(crate) fn plan_exits(have: &Tree<'_>, want: &Tree<'_>) -> Vec<(Id, Id)> {
     exits
 }
 
-/// Creates a process that has its parent's memory, and no descriptors.
-pub(crate) fn fork(id: Id, node: &Node, script: &mut Script) {
-    script.switch_to(node.parent);
-    spawn(id, 0, libc::SIGCHLD, script);
+/// Creates a process that has the memory of [`Origin::template`], and no descriptors.
+pub(crate) fn fork(id: Id, node: &Node, origin: Origin, script: &mut Script) {
+    match origin {
+        Origin::Parent => spawn_child(id, node.parent_thread, script),
+        Origin::FormerLeader => {
+            spawn_child(node.session, node.parent_thread, script);
+            call!(script, setsid());
+            spawn(id, libc::CLONE_PARENT, 0, script);
+            exit(node.session, 0, script);
+            reap(node.session, node.parent, script);
+        }
+        Origin::Sibling(sibling) => {
+            script.switch_to(sibling);
+            spawn(id, libc::CLONE_PARENT, 0, script);
+        }
+    }
 
     script.switch_to(id);
     call!(script, close_range(0, u32::MAX, 0));
     if node.session == id {
         call!(script, setsid());
+    }
+}
+
+/// Puts each process into its group. A short-lived leader stands in for one that has exited.
+pub(crate) fn join_groups(groups: &BTreeMap<Id, Id>, script: &mut Script) {
+    let mut by_group = BTreeMap::<Id, Vec<Id>>::new();
+    for (&id, &group) in groups {
+        by_group.entry(group).or_default().push(id);
+    }
+
+    for (group, members) in by_group {
+        let has_leader = members.contains(&group);
+        if !has_leader {
+            spawn_child(group, members[0], script);
+        }
+        for &id in [&group].into_iter().chain(&members) {
+            script.switch_to(id);
+            call!(script, setpgid(0, group));
+        }
+        if !has_leader {
+            exit(group, 0, script);
+            reap(group, members[0], script);
+        }
     }
 }
 
@@ -105,9 +194,16 @@ pub(crate) fn exit(thread: Id, code: i32, script: &mut Script) {
     script.push(Step::Exited);
 }
 
-pub(crate) fn reap(id: Id, node: &Node, script: &mut Script) {
-    script.switch_to(node.parent);
+pub(crate) fn reap(id: Id, parent: Id, script: &mut Script) {
+    script.switch_to(parent);
     call!(script, wait4(id, 0, libc::WNOHANG, 0)).returning(id);
+}
+
+/// Forks, and switches to the child.
+fn spawn_child(id: Id, parent: Id, script: &mut Script) {
+    script.switch_to(parent);
+    spawn(id, 0, libc::SIGCHLD, script);
+    script.switch_to(id);
 }
 
 fn spawn(id: Id, flags: i32, exit_signal: i32, script: &mut Script) {
@@ -135,7 +231,7 @@ mod tests {
     /// What is left of a random tree, which has cycles, orphans and duplicate IDs.
     fn any_tree() -> impl Strategy<Value = BTreeMap<Id, Node>> {
         let node = (1..4_u32, 1..3_u32, btree_set(2..14_u32, 0..2))
-            .prop_map(|(parent, session, threads)| Node { parent, session, threads });
+            .prop_map(|(parent, session, threads)| Node { parent, parent_thread: parent, session, threads });
         btree_map(2..9_u32, node, 0..7).prop_map(|mut nodes| {
             nodes.insert(INIT, Node::blank_init());
             let order = creation_order(&borrowed(&nodes));

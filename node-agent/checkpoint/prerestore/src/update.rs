@@ -1,28 +1,32 @@
 //! What the source tells the target, besides pages. Updates and pages must arrive in order.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use checkpoint_process::ranges::{Ranges, Span};
 use serde::{Deserialize, Serialize};
 
-use crate::Id;
 use crate::budget::{LAYOUT_BYTES_MAX, UPDATE_BYTES_MAX};
 use crate::container::Process;
 use crate::error::{Error, Result, Unsupported, require};
 use crate::mappings::{Backing, Listing, Mapping};
 use crate::paths::is_allowed;
 use crate::shared_memory::SharedLayout;
-use crate::state::State;
+use crate::state::TaskState;
 use crate::timers::Clocks;
 use crate::tree::Node;
 use crate::x86_64::Platform;
+use crate::{ContainerNumber, Id};
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Update {
     Begin {
         platform: Platform,
-        clocks: Clocks,
+        replaces_vdso: bool,
+        clocks: BTreeMap<ContainerNumber, Clocks>,
     },
+    /// Chooses the container that the following updates and pages are for.
+    Select(ContainerNumber),
     /// Threads to end, each after its process. A main thread is the last of a process without children.
     Exits(Vec<(Id, Id)>),
     /// Creates or changes a process. A new one starts with the pages that its parent has now.
@@ -37,7 +41,7 @@ pub enum Update {
         owner: u32,
         pages: Vec<Span>,
     },
-    Frozen(Box<State>),
+    Frozen(TaskState),
     /// The migration goes on with CRIU.
     Abandon,
 }
@@ -49,6 +53,9 @@ pub struct ProcessLayout {
     pub(crate) mappings: Vec<Mapping>,
     /// Growing a table that threads share takes the kernel tens of milliseconds.
     pub(crate) file_table_size: u32,
+    /// These two let a target refuse in a round what it would fail at in the freeze.
+    pub(crate) smallest_aio_ring_bytes: Option<u64>,
+    pub(crate) may_have_guards: bool,
 }
 
 impl Update {
@@ -91,7 +98,14 @@ impl Update {
 
 impl ProcessLayout {
     pub(crate) fn empty(node: Node) -> Self {
-        Self { node, vdso: Vec::new(), mappings: Vec::new(), file_table_size: 0 }
+        Self {
+            node,
+            vdso: Vec::new(),
+            mappings: Vec::new(),
+            file_table_size: 0,
+            smallest_aio_ring_bytes: None,
+            may_have_guards: false,
+        }
     }
 
     pub(crate) fn read(process: &Process, listing: &Listing) -> Result<Self> {
@@ -103,6 +117,8 @@ impl ProcessLayout {
             vdso: listing.vdso.clone(),
             mappings: listing.early.clone(),
             file_table_size: process.file_table()?.get("max_fds")?,
+            smallest_aio_ring_bytes: listing.aio_rings.iter().map(|ring| ring.bytes()).min(),
+            may_have_guards: listing.may_have_guards,
         })
     }
 }

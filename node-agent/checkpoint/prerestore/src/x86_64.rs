@@ -1,9 +1,7 @@
 //! What depends on the CPU: registers, and the stub that runs a batch of system calls.
 
 use std::arch::x86_64::__cpuid_count;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use checkpoint_fixups::waits::{CONTINUE, plan_writes};
@@ -25,6 +23,8 @@ pub(crate) const STUB: Span = Span { start: 0x10_0000, end: TASK_ADDRESSES.start
 /// For mappings that last for a few calls.
 pub(crate) const SCRATCH: Span = Span { start: 0x8_0000, end: STUB.start };
 
+/// A word after the stub's code, for a call that returns its result through a pointer.
+pub(crate) const RESULT: u64 = STUB.start + 0x800;
 /// A call in a batch is eight words: its number, six arguments and the expected result.
 pub(crate) const CALL_BYTES: u64 = 64;
 
@@ -51,6 +51,18 @@ pub(crate) const STUB_CODE: [u8; 60] = [
     0xcc,                               // stop:  int3
 ];
 
+/// Stands in for the vDSO's `getrandom` before Linux 6.11. A query for its parameters fails.
+#[rustfmt::skip]
+pub(crate) const GETRANDOM_CODE: [u8; 16] = [
+    0x6a, 0xda,                   //        push -ENOSYS
+    0x58,                         //        pop rax
+    0x49, 0xff, 0xc0,             //        inc r8
+    0x74, 0x07,                   //        jz done
+    0xb8, 0x3e, 0x01, 0x00, 0x00, //        mov eax, SYS_getrandom
+    0x0f, 0x05,                   //        syscall
+    0xc3,                         // done:  ret
+];
+
 /// The stub stops with the first, or with the second once it has unmapped itself.
 pub(crate) const STUB_SIGNALS: [i32; 2] = [libc::SIGTRAP, libc::SIGSEGV];
 
@@ -63,7 +75,6 @@ const USER_SS: u64 = 0x2b;
 /// What two nodes must have in common.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Platform {
-    vdso: ByteBuf,
     /// The size and offset of each part of the vector registers.
     xsave_layout: Vec<[u32; 2]>,
 }
@@ -87,15 +98,11 @@ pub(crate) struct StubProgress {
 }
 
 impl Platform {
-    pub(crate) fn of_this_node() -> io::Result<Self> {
+    pub(crate) fn of_this_node() -> Self {
         const XSAVE_LEAF: u32 = 0xd;
 
-        let addresses = KernelThread::get(std::process::id().cast_signed())?.vdso()?;
-        let mut vdso = vec![0; addresses.clone().count()];
-        File::open("/proc/self/mem")?.read_exact_at(&mut vdso, addresses.start)?;
-
         let parts = (2..32).map(|part| __cpuid_count(XSAVE_LEAF, part));
-        Ok(Self { vdso: vdso.into(), xsave_layout: parts.map(|part| [part.eax, part.ebx]).collect() })
+        Self { xsave_layout: parts.map(|part| [part.eax, part.ebx]).collect() }
     }
 }
 
@@ -111,6 +118,21 @@ impl Registers {
         let mut xsave = [0; XSAVE_BYTES_MAX];
         let length = ptrace::register_set(tid, NT_X86_XSTATE, &mut xsave)?;
         Ok(Self { general, xsave: ByteBuf::from(&xsave[..length]), signal_mask: ptrace::signal_mask(tid)? })
+    }
+
+    pub(crate) fn complete_connect(&mut self, is_connected: impl Fn(i32) -> bool) {
+        const ERESTARTSYS: i64 = 512;
+
+        let [number, result, fd] =
+            [libc::ORIG_RAX, libc::RAX, libc::RDI].map(|name| self.general.get(name).cast_signed());
+        if number == libc::SYS_connect && result == -ERESTARTSYS && i32::try_from(fd).is_ok_and(is_connected)
+        {
+            self.general.set(libc::RAX, 0);
+        }
+    }
+
+    pub(crate) fn instruction_pointer(&self) -> u64 {
+        self.general.get(libc::RIP)
     }
 
     /// The target's kernel repeats an interrupted call, but can't continue one (restart_syscall(2)).
@@ -135,6 +157,17 @@ impl Registers {
         ptrace::set_register_set(tid, NT_X86_XSTATE, &self.xsave)?;
         Ok(ptrace::set_signal_mask(tid, self.signal_mask)?)
     }
+}
+
+/// Returns `mov rax, address; jmp rax`, as CRIU writes it too.
+pub(crate) fn jump_to(address: u64) -> Vec<u8> {
+    [&[0x48, 0xb8][..], &address.to_le_bytes(), &[0xff, 0xe0]].concat()
+}
+
+/// Reverses [`jump_to`].
+pub(crate) fn jump_target(code: &[u8]) -> Option<u64> {
+    let address = u64::from_le_bytes(*code.get(2..)?.first_chunk()?);
+    code.starts_with(&jump_to(address)).then_some(address)
 }
 
 /// Points a stopped thread at a batch.

@@ -14,13 +14,13 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 
 use container_volume::LayerDisk;
 use dray_linux::error::{OsContext, OsError};
 use dray_linux::inodes::{FIRST_CONTAINER_INODE, skip_reserved_inodes};
 use dray_linux::mount::{attach, is_mount_point, link_across_mounts, remove_mount};
+use dray_linux::process::on_own_thread;
 use nix::sched::{CloneFlags, setns, unshare};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, syncfs, utimensat};
 use rustix::mount::{FsPickFlags, fsconfig_reconfigure, fspick};
@@ -192,10 +192,6 @@ fn open_writable_layer(bundle: &Bundle) -> Result<(), CreateError> {
 /// Mounts an overlay on a thread of its own, whose directory, credentials and namespace that changes.
 fn create_overlay(bundle: &Bundle, userns: Option<&OwnedFd>) -> Result<OwnedFd, RootfsError> {
     on_own_thread(|| rootfs::overlay(bundle, userns.map(AsFd::as_fd)))
-}
-
-pub(super) fn on_own_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    std::thread::scope(|scope| scope.spawn(work).join().unwrap_or_else(|panic| resume_unwind(panic)))
 }
 
 fn mount_points(bundle: &Bundle) -> Vec<PathBuf> {

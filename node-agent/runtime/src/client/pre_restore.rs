@@ -5,12 +5,14 @@ use std::io;
 use std::os::fd::AsFd;
 use std::path::Path;
 
+use container_checkpoint::locks::HeldLock;
 use dray_linux::error::OsContext;
+use dray_linux::process::on_own_thread;
 use nix::sched::{CloneFlags, setns, unshare};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 use rustix::mount::{MoveMountFlags, move_mount};
 
-use super::filesystems::{on_own_thread, refresh_overlay};
+use super::filesystems::refresh_overlay;
 use super::{CreateError, Runtime};
 use crate::bundle::Bundle;
 use crate::namespaces::open_user_namespace;
@@ -48,8 +50,9 @@ impl Runtime {
     }
 
     /// Hands complete, frozen processes to their shim, which waits at [`crate::RestoreHook::PostRestore`].
-    pub fn adopt_blank(&self, bundle: &Bundle) -> Result<(), RequestError> {
-        self.container(&bundle.instance).request(&ShimRequest::AdoptBlank).map(drop)
+    /// [`crate::Container::take_locks`] gives them the `locks` later.
+    pub fn adopt_blank(&self, bundle: &Bundle, locks: Vec<HeldLock>) -> Result<(), RequestError> {
+        self.container(&bundle.instance).request(&ShimRequest::AdoptBlank { locks }).map(drop)
     }
 }
 

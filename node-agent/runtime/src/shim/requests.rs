@@ -65,7 +65,7 @@ impl Shim {
             ShimRequest::TakeLocks => self.take_locks(),
             ShimRequest::CreateBlank => self.create_blank(&fds),
             ShimRequest::DiscardBlank => self.discard_blank(),
-            ShimRequest::AdoptBlank => self.adopt_blank(),
+            ShimRequest::AdoptBlank { locks } => self.adopt_blank(locks),
             ShimRequest::Start => self.start(),
             ShimRequest::Signal { signal } => self.signal(signal),
             ShimRequest::KillAll => self.kill_all(),

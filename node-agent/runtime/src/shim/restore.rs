@@ -129,11 +129,20 @@ impl Shim {
             .map_err(|_| HookRefusal::because("the source has taken its files back"))?;
 
         shared.locked = Some(locked);
-        shared.locks = DumpManifest::read(images).map_err(|error| HookRefusal::because(chain(&error)))?.locks;
-        if !shared.locks.is_empty() {
-            self.state.locks_after = Some(shared.permit.clone());
-        }
+        self.defer_locks(
+            DumpManifest::read(images).map_err(|error| HookRefusal::because(chain(&error)))?.locks,
+        );
         Ok(())
+    }
+
+    /// Keeps the container from resuming until [`Self::take_locks`] has given it these.
+    fn defer_locks(&mut self, locks: Vec<HeldLock>) {
+        if let Some(shared) = &mut self.shared
+            && !locks.is_empty()
+        {
+            self.state.locks_after = Some(shared.permit.clone());
+            shared.locks = locks;
+        }
     }
 
     fn unlock_shared_files(&mut self) {

@@ -25,6 +25,8 @@ impl FreezeEngine for CriuEngine {
     /// At first, the last pages, the files and the snapshot keep two CPUs busy. Listing the connections
     /// after that still ends before the shortest dump does.
     const FLOWS_DELAY: Duration = Duration::from_millis(7);
+    /// CRIU links the deleted files.
+    const WRITES_TO_VOLUMES: bool = true;
 
     fn prepare(Freeze { source, candidate, .. }: &Freeze) -> Result<PreparedDump> {
         let criu =
@@ -33,7 +35,7 @@ impl FreezeEngine for CriuEngine {
         Ok(PreparedDump::start(criu, &candidate.spec, &sidecars)?)
     }
 
-    fn stop(prepared: PreparedDump) -> Result<FrozenDump> {
+    fn stop(&self, prepared: PreparedDump) -> Result<FrozenDump> {
         Ok(prepared.freeze()?)
     }
 

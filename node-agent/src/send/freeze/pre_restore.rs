@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use checkpoint_prerestore::{Error, FrozenScan, StoppedThreads, Unsupported, Update};
-use container_checkpoint::{Freezer, verify};
+use container_checkpoint::verify;
 use dray_model::spec::MigrationEngine;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
@@ -14,8 +14,11 @@ use super::steps::{DumpedProcesses, Freeze, FreezeEngine};
 use crate::send::engine::{Engine, PreRestoreEngine};
 use crate::send::frozen::HeldProcesses;
 
+/// How many locks fit into a request to the target's shim, which takes them once the original is dead.
+const HANDED_OVER_LOCKS_MAX: usize = 256;
+
 pub(super) struct Stopped {
-    threads: StoppedThreads,
+    threads: Vec<StoppedThreads>,
     since: Instant,
 }
 
@@ -26,21 +29,22 @@ pub(super) struct Described {
 }
 
 impl FreezeEngine for Box<PreRestoreEngine> {
-    type Prepared = Freezer;
+    type Prepared = ();
     type Stopped = Stopped;
     /// An error waits for `check`, after which the migration can go on.
     type Scanned = Result<FrozenScan, Error>;
     type Checked = Described;
 
     const FLOWS_DELAY: Duration = Duration::ZERO;
+    const WRITES_TO_VOLUMES: bool = false;
 
-    fn prepare(freeze: &Freeze) -> Result<Freezer> {
-        Ok(freeze.candidate.spec.freezer.clone())
+    fn prepare(_: &Freeze) -> Result<()> {
+        Ok(())
     }
 
-    fn stop(freezer: Freezer) -> Result<Stopped> {
+    fn stop(&self, (): ()) -> Result<Stopped> {
         let since = Instant::now();
-        Ok(Stopped { threads: StoppedThreads::freeze(&freezer)?, since })
+        Ok(Stopped { threads: self.sender.source.freeze()?, since })
     }
 
     fn scan(&mut self, _: &Freeze) -> Result<Self::Scanned> {
@@ -51,9 +55,9 @@ impl FreezeEngine for Box<PreRestoreEngine> {
         let since = Instant::now();
 
         let state = self.sender.source.describe(&scanned?, &stopped.threads)?;
-        // The original would still hold them.
-        ensure!(!freeze.stream.takes_mounts || state.locks().is_empty(), Error::from(Unsupported::Lock));
-        Ok(Described { state: Update::Frozen(Box::new(state)).encode()?, since })
+        let has_few_locks = || state.locks().values().all(|locks| locks.len() <= HANDED_OVER_LOCKS_MAX);
+        ensure!(!freeze.stream.takes_mounts || has_few_locks(), Error::from(Unsupported::Lock));
+        Ok(Described { state: Update::Frozen(state).encode()?, since })
     }
 
     fn dump(
@@ -75,8 +79,8 @@ impl FreezeEngine for Box<PreRestoreEngine> {
         });
 
         // CRIU's verification reads other interfaces of the kernel, so it is a second opinion.
-        if freeze.candidate.spec.checksums {
-            verify::record(&freeze.candidate.spec)?;
+        for container in freeze.candidate.all().filter(|one| one.spec.checksums) {
+            verify::record(&container.spec)?;
         }
         Ok((
             DumpedProcesses {

@@ -34,6 +34,7 @@ use crate::send::stream::MigrationStream;
 use crate::send::task::DumpCandidate;
 use crate::send::throttle::Throttle;
 use crate::send::trees::{FileSender, SentFiles};
+use crate::send::volumes::FreezingVolumes;
 
 /// What all steps of one attempt need.
 pub(in crate::send) struct Freeze {
@@ -115,9 +116,10 @@ pub(super) trait FreezeEngine: Into<Engine> + Send {
 
     /// How long into the dump the external connections are listed.
     const FLOWS_DELAY: Duration;
+    const WRITES_TO_VOLUMES: bool;
 
     fn prepare(freeze: &Freeze) -> Result<Self::Prepared>;
-    fn stop(prepared: Self::Prepared) -> Result<Self::Stopped>;
+    fn stop(&self, prepared: Self::Prepared) -> Result<Self::Stopped>;
     /// Runs while the network is being cut off.
     fn scan(&mut self, freeze: &Freeze) -> Result<Self::Scanned>;
     fn check(
@@ -156,7 +158,7 @@ impl Freeze {
         on_frozen: oneshot::Sender<()>,
     ) -> Result<(CompletedDump, FrozenContainer), FreezeFailure> {
         let packets = self.packet_buffer().map_err(|cause| TaskState::Running.because(cause))?;
-        let stopped = match self.prepare::<E>(&packets).and_then(Self::stop) {
+        let stopped = match self.prepare::<E>(&packets).and_then(|prepared| Self::stop(&engine, prepared)) {
             Ok(stopped) => stopped,
             Err(cause) => {
                 if let Err(error) = self.undo(packets) {
@@ -166,6 +168,9 @@ impl Freeze {
             }
         };
         let _unwatched = on_frozen.send(());
+
+        // This mostly waits for the disk and for RCU, and takes about as long as the next two steps.
+        let volumes = if E::WRITES_TO_VOLUMES { None } else { trees.begin_freezing_volumes() };
 
         let (sockets, scanned) = match self.isolate(&packets, &mut engine) {
             Ok(isolated) => isolated,
@@ -180,7 +185,7 @@ impl Freeze {
             }
         };
 
-        match self.dump(engine, trees, stopped, checked) {
+        match self.dump(engine, trees, volumes, stopped, checked) {
             Ok((dumped, frozen)) => Ok((dumped, FrozenContainer { packets: Some(packets), ..frozen })),
             Err(cause) => Err(TaskState::Frozen(Some(packets)).because(cause)),
         }
@@ -223,10 +228,10 @@ impl Freeze {
     }
 
     #[instrument(level = "debug", skip_all)]
-    fn stop<E: FreezeEngine>(prepared: Prepared<E>) -> Result<Stopped<E>> {
+    fn stop<E: FreezeEngine>(engine: &E, prepared: Prepared<E>) -> Result<Stopped<E>> {
         let frozen_us = unix_us();
         let frozen_at = Instant::now();
-        let engine = E::stop(prepared.engine)?;
+        let engine = engine.stop(prepared.engine)?;
         Ok(Stopped { engine, priority: prepared.priority, frozen_us, frozen_at })
     }
 
@@ -265,6 +270,7 @@ impl Freeze {
         &self,
         engine: E,
         mut trees: FileSender,
+        volumes: Option<FreezingVolumes>,
         stopped: Stopped<E>,
         checked: E::Checked,
     ) -> Result<(CompletedDump, FrozenContainer)> {
@@ -276,7 +282,7 @@ impl Freeze {
 
         let sent_before = trees.sent_bytes();
         let (on_dumped, dumped) = mpsc::channel();
-        let trees = spawn_blocking(move || trees.finish(&dumped));
+        let trees = spawn_blocking(move || trees.finish(volumes, &dumped));
         let flows = external_flows(&self.source, self.id(), E::FLOWS_DELAY);
 
         let result = engine.dump(self, stopped.engine, checked);
@@ -284,14 +290,14 @@ impl Freeze {
         let (processes, held) = result?;
 
         let cost = FreezeCost {
+            engine: processes.engine,
             since: stopped.frozen_at,
             waited: Duration::ZERO,
             counts: self.candidate.report.counts,
         };
         let frozen = FrozenContainer {
             dump: Some(HeldTask { processes: held, _priority: stopped.priority }),
-            // Predictions are for CRIU.
-            cost: (processes.engine == MigrationEngine::Criu).then_some(cost),
+            cost: Some(cost),
             ..FrozenContainer::default()
         };
         Ok((CompletedDump { processes, frozen_us: stopped.frozen_us, sent_before, trees, flows }, frozen))

@@ -19,6 +19,8 @@ pub enum FaultPoint {
     SourceThrottled,
     /// Source: about to freeze the task, which is still running.
     SourceConverged,
+    /// Source: a pre-restore begins. Failing here treats the target's vDSO as another kernel's.
+    SourceComparingVdso,
     /// Source: the task is frozen, but CRIU has not started the dump.
     SourceDumping,
     /// Source: the task is frozen. Failing here silently skips one dirty page.
@@ -88,6 +90,7 @@ impl FaultPoint {
             FaultPoint::SourcePreCopy => "source-precopy",
             FaultPoint::SourceThrottled => "source-throttled",
             FaultPoint::SourceConverged => "source-converged",
+            FaultPoint::SourceComparingVdso => "source-comparing-vdso",
             FaultPoint::SourceDumping => "source-dumping",
             FaultPoint::SourceTrackingPages => "source-tracking-pages",
             FaultPoint::SourceTrackingVolumes => "source-tracking-volumes",

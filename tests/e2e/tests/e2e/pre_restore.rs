@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
-use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::cluster::{Cluster, with_cluster, with_handover};
 use dray_e2e::manifest::redis;
 use dray_e2e::view::Migration;
 use dray_e2e::{migration_count, process};
@@ -29,6 +29,98 @@ fn task_may_change_until_the_freeze() -> Result<()> {
 }
 
 #[test]
+fn relatives_survive() -> Result<()> {
+    with_script("pre-relatives", include_str!("pre_restore/relatives.py"), |cluster| {
+        migrate_and_verify(cluster, 2)
+    })
+}
+
+#[test]
+fn vdso_can_be_replaced_repeatedly() -> Result<()> {
+    with_script("pre-vdso", include_str!("pre_restore/clock.py"), |cluster| {
+        let differ =
+            |node: &String| cluster.failpoint(node, FaultPoint::SourceComparingVdso, FaultAction::Fail);
+        let failpoints = cluster.node_names().iter().map(differ).collect::<Result<Vec<_>>>()?;
+        migrate_and_verify(cluster, 2)?;
+        drop(failpoints);
+
+        cluster.ctl(&["migrate", TASK, "--wait", "--engine", "criu"])?;
+        migrate_and_verify(cluster, 1)
+    })
+}
+
+#[test]
+fn sidecars_keep_their_connections_and_locks() -> Result<()> {
+    const MAIN: &str = "
+import fcntl
+locked = open('/tmp/locked', 'w')
+fcntl.flock(locked, fcntl.LOCK_EX)
+sidecar, _ = socket.create_server(('127.0.0.1', 7000)).accept()
+print('reached migratable')
+for number, line in enumerate(sidecar.makefile()):
+    assert int(line) == number
+    time.sleep(0.001)
+    if os.path.exists('/tmp/resume'): break
+os.remove('/tmp/resume')
+assert libc.flock(os.open('/tmp/locked', 0), fcntl.LOCK_EX | fcntl.LOCK_NB) == -1
+";
+    const SIDECAR: &str = "
+import socket, time
+while (main := socket.socket()).connect_ex(('127.0.0.1', 7000)): time.sleep(0.05)
+for number in range(10**6): main.sendall(b'%9999d\\n' % number)
+";
+    let sidecar = serde_json::json!({ "name": "side", "image": "python:3.11", "command": ["/usr/bin/python3", "-c", SIDECAR] });
+
+    with_handover("pre-sidecar", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        cluster.apply(&script_manifest(MAIN).replace("}] }", &format!("}}, {sidecar}] }}")))?;
+        migrate_and_verify(cluster, 2)?;
+
+        let home = cluster.task(TASK)?.node;
+        let away = other_node(cluster, &home)?;
+        let _failing = cluster.failpoint(&away, FaultPoint::TargetBuilding, FaultAction::Fail)?;
+        expect_criu(cluster, &cluster.migrate_with(TASK, &away, &AUTO)?, "target-building")?;
+
+        resume(cluster)?;
+        wait_for_step(cluster, "end")?;
+        // The final audit expects one container per task.
+        cluster.ctl(&["delete", "workload", "subject"]).map(drop)
+    })
+}
+
+#[test]
+fn overwritten_mapping_is_refused() -> Result<()> {
+    const SCRIPT: &str = "
+mapped = mmap.mmap(os.open(os.__file__, 0), 4, mmap.MAP_PRIVATE)
+os.chmod(os.__file__, 0o600)
+pause('copied up')
+os.write(os.open(os.__file__, os.O_WRONLY), b'new!')
+pause('overwritten')
+assert mapped[:] != b'new!'
+";
+
+    with_script("pre-overwritten", SCRIPT, |cluster| {
+        wait_for_step(cluster, "copied up")?;
+        let home = cluster.task(TASK)?.node;
+        let away = other_node(cluster, &home)?;
+
+        let pause = cluster.failpoint(&home, FaultPoint::SourceConverged, FaultAction::Pause)?;
+        let name = cluster.migrate_with(TASK, &away, &AUTO)?;
+        pause.wait_reached()?;
+        resume(cluster)?;
+        wait_for_step(cluster, "overwritten")?;
+        drop(pause);
+
+        let migration = cluster.wait_for_migration(&name)?;
+        expect_phase(&migration, "aborted")?;
+        for text in [format!("{migration:?}"), dry_run(cluster, "auto")?] {
+            ensure!(text.contains("overwritten"), "{text}");
+        }
+        Ok(())
+    })
+}
+
+#[test]
 fn forked_pages_stay_shared() -> Result<()> {
     let manifest = script_manifest(include_str!("pre_restore/workers.py"))
         .replace(r#""user":"0""#, r#""resources":{"limits":{"memory":"80Mi"}}"#);
@@ -43,12 +135,12 @@ fn forked_pages_stay_shared() -> Result<()> {
 
 #[test]
 fn criu_takes_over_at_any_point() -> Result<()> {
-    const SCRIPT: &str = "pause('supported'); libc.inotify_init(); pause('unsupported')\n";
+    const SCRIPT: &str = "pause('supported'); kept = open('/proc/uptime'); pause('unsupported')\n";
 
     with_script("pre-fallback", SCRIPT, |cluster| {
         wait_for_step(cluster, "supported")?;
         let home = cluster.task(TASK)?.node;
-        let away = cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
+        let away = other_node(cluster, &home)?;
         let plan = dry_run(cluster, "auto")?;
         ensure!(plan.contains("engine prerestore"), "{plan}");
 
@@ -57,6 +149,13 @@ fn criu_takes_over_at_any_point() -> Result<()> {
         expect_criu(cluster, &cluster.migrate_with(TASK, &away, &AUTO)?, "target-building")?;
         drop(failing);
 
+        // The target fails in the freeze, so the next attempt avoids that.
+        let failing = cluster.failpoint(&home, FaultPoint::TargetJoining, FaultAction::Fail)?;
+        expect_phase(&cluster.wait_for_migration(&cluster.migrate_with(TASK, &home, &AUTO)?)?, "aborted")?;
+        drop(failing);
+        expect_criu(cluster, &cluster.migrate_with(TASK, &home, &AUTO)?, "aborted")?;
+        let (home, away) = (away, home);
+
         // Only the freeze finds what isn't supported.
         let pause = cluster.failpoint(&away, FaultPoint::SourceConverged, FaultAction::Pause)?;
         let name = cluster.migrate_with(TASK, &home, &AUTO)?;
@@ -64,18 +163,18 @@ fn criu_takes_over_at_any_point() -> Result<()> {
         resume(cluster)?;
         wait_for_step(cluster, "unsupported")?;
         drop(pause);
-        expect_criu(cluster, &name, "inotify")?;
+        expect_criu(cluster, &name, "/proc/uptime")?;
 
         // It is known from the start.
-        expect_criu(cluster, &cluster.migrate_with(TASK, &away, &AUTO)?, "inotify")?;
+        expect_criu(cluster, &cluster.migrate_with(TASK, &away, &AUTO)?, "/proc/uptime")?;
         let plan = dry_run(cluster, "prerestore")?;
-        ensure!(plan.contains("cannot be migrated") && plan.contains("inotify"), "{plan}");
+        ensure!(plan.contains("cannot be migrated") && plan.contains("/proc/uptime"), "{plan}");
         Ok(())
     })
 }
 
 #[test]
-fn checkpoints_and_groups_use_criu() -> Result<()> {
+fn groups_are_pre_restored_and_checkpoints_are_not() -> Result<()> {
     with_cluster("pre-policy", TWO_NODES, |cluster| {
         cluster.import("redis")?;
         cluster.ctl(&["cordon", "node-2"])?;
@@ -85,9 +184,8 @@ fn checkpoints_and_groups_use_criu() -> Result<()> {
         cluster.ctl(&["uncordon", "node-2"])?;
 
         cluster.ctl(&["migrate", "redis-0", "redis-1", "--group", "--wait"])?;
-        cluster.ctl(&["migrate", "redis-0", "--wait"])?;
-        let engines: Vec<_> = cluster.migrations()?.into_iter().map(|migration| migration.engine).collect();
-        ensure!(engines == ["criu", "criu", "prerestore"], "{engines:?}");
+        let migrations = cluster.migrations()?;
+        ensure!(migrations.iter().map(|one| &one.engine).eq(["prerestore"; 2]), "{migrations:?}");
 
         cluster.ctl(&["exec", "redis-0", "--", "redis-cli", "set", "key", "kept"])?;
         cluster.ctl(&["checkpoint", "create", "redis-0", "--name", "saved"])?;
@@ -152,6 +250,10 @@ fn migrate_and_verify(cluster: &Cluster, count: usize) -> Result<()> {
         cluster.ctl(&arguments).with_context(|| format!("migration {number}"))?;
     }
     Ok(())
+}
+
+fn other_node(cluster: &Cluster, home: &str) -> Result<String> {
+    cluster.node_names().into_iter().find(|node| node != home).context("no second node")
 }
 
 fn dry_run(cluster: &Cluster, engine: &str) -> Result<String> {

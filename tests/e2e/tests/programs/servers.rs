@@ -59,6 +59,7 @@ fn nginx_with_keep_alive() -> Result<()> {
         let url = format!("http://{}:80", stage.ip()?);
         stage.run_until_ok(&format!("wget -q -O /dev/null {url}/"))?;
         let report = stage.migrate_under_load(&wrk(100, &format!("{url}/large.txt")))?;
+        stage.expect_pre_restore()?;
         let status = stage.run(&format!("wget -q -O - {url}/status"))?;
         // nginx's status page has the line `server accepts handled requests`, followed by the numbers.
         let numbers: Vec<u64> = status.split_whitespace().filter_map(|word| word.parse().ok()).collect();

@@ -30,6 +30,30 @@ pub(crate) fn migrates_across_kernels(lab: &mut VmTestEnv) -> Result<String> {
     Ok(format!("to {release}: {}; back: {back}; {}", migration_summary(&forth), client_summary(&tally)))
 }
 
+/// Each engine meets the proxy for the vDSO that the other has left.
+pub(crate) fn pre_restores_across_kernels(lab: &mut VmTestEnv) -> Result<String> {
+    lab.cluster.ensure_on()?;
+    if lab.cluster.await_running(TASK, None)?.node != "machine-2" {
+        lab.cluster.migrate(TASK, "machine-2")?;
+    }
+    ensure_newer_kernel(lab)?;
+
+    let cluster = &lab.cluster;
+    let counter = GuestCounter::start(cluster.guest(2)?, redis_address(cluster.task(TASK)?.ip))?;
+    for (engine, target) in [
+        ("prerestore", OLD_KERNEL_NODE),
+        ("prerestore", NEW_KERNEL_NODE),
+        ("prerestore", OLD_KERNEL_NODE),
+        ("criu", NEW_KERNEL_NODE),
+        ("prerestore", OLD_KERNEL_NODE),
+    ] {
+        cluster.ctl(&format!(
+            "migrate {TASK} --to {target} --engine {engine} --verify contents --wait --timeout 4m"
+        ))?;
+    }
+    Ok(client_summary(&counter.stop()?))
+}
+
 /// Reboots machine 3 into the newer kernel if necessary, and returns the kernel release.
 fn ensure_newer_kernel(lab: &mut VmTestEnv) -> Result<String> {
     if lab.cluster.machine(3)?.kernel() != Kernel::Backports {

@@ -132,8 +132,8 @@ fn limits_io(lab: &mut VmTestEnv) -> Result<String> {
 }
 
 fn carries_hidden_state(lab: &mut VmTestEnv) -> Result<String> {
-    for test in ["poll_and_sleep", "semaphore"] {
-        let output = end_to_end(lab, "", &format!("hidden_state::{test}"))?;
+    for test in ["pre_restore::kernel_objects", "hidden_state::poll_and_sleep", "hidden_state::semaphore"] {
+        let output = end_to_end(lab, "", test)?;
         ensure!(output.contains("1 passed"), "{test} didn't run:\n{output}");
         println!("vm:         {test}");
     }

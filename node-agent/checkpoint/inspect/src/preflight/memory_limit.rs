@@ -73,7 +73,8 @@ pub fn copy_fits(
     original_anonymous_bytes: u64,
     limit: u64,
 ) -> io::Result<bool> {
-    let Some(cgroup) = MemoryCgroup::of(init, freezer.dir())? else { return Ok(true) };
+    let cgroup = MemoryCgroup::of(init, freezer.dir())?
+        .ok_or_else(|| io::Error::other("the copy has no memory cgroup"))?;
 
     let copy = cgroup.usage()?;
     let duplicated_bytes = copy.anonymous_bytes.saturating_sub(original_anonymous_bytes);

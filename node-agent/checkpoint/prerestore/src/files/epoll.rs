@@ -47,9 +47,27 @@ impl Epoll {
     }
 
     pub(super) fn restore_watches(&self, epoll: i32, script: &mut Script) {
-        for Watch { fd, events, data } in &self.0 {
-            let event = [&events.to_ne_bytes()[..], &data.to_ne_bytes()].concat();
-            call!(script, epoll_ctl(epoll, libc::EPOLL_CTL_ADD, *fd, &event[..]));
+        // epoll_ctl(2) adds `EPOLLERR` to each watch, and only firing a one-shot watch removes it.
+        let (fired, armed): (Vec<&Watch>, _) =
+            self.0.iter().partition(|watch| watch.events & libc::EPOLLERR.cast_unsigned() == 0);
+
+        for watch in fired {
+            watch.set(epoll, libc::EPOLL_CTL_ADD, libc::EPOLLIN | libc::EPOLLOUT, script);
+            call!(script, epoll_wait(epoll, [0_u32; 3], 1, 0));
+            // A file that is ready for nothing can't fire.
+            watch.set(epoll, libc::EPOLL_CTL_MOD, 0, script);
+            script.if_previous_is_zero();
         }
+        for watch in armed {
+            watch.set(epoll, libc::EPOLL_CTL_ADD, 0, script);
+        }
+    }
+}
+
+impl Watch {
+    fn set(&self, epoll: i32, operation: i32, more_events: i32, script: &mut Script) {
+        let events = self.events | more_events.cast_unsigned();
+        let event = [&events.to_ne_bytes()[..], &self.data.to_ne_bytes()].concat();
+        call!(script, epoll_ctl(epoll, operation, self.fd, &event[..]));
     }
 }

@@ -12,9 +12,7 @@ use super::read::RawFile;
 use crate::container::words;
 use crate::error::{Error, Result, Unsupported, require};
 use crate::script::{Script, call};
-use crate::timers::{Clocks, is_armed};
-
-const CLOCKS: [i32; 3] = [libc::CLOCK_REALTIME, libc::CLOCK_MONOTONIC, libc::CLOCK_BOOTTIME];
+use crate::timers::{CLOCKS, Clocks, is_armed, itimerspec};
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum EventKind {
@@ -98,14 +96,8 @@ impl Timer {
         let Self { clock, flags, interval, value, ticks } = *self;
         require(CLOCKS.contains(&clock), Error::Invalid("clock"))?;
 
-        let itimerspec = [
-            interval.as_secs(),
-            interval.subsec_nanos().into(),
-            value.as_secs(),
-            value.subsec_nanos().into(),
-        ];
         call!(script, timerfd_create(clock, 0)).returning(fd);
-        call!(script, timerfd_settime(fd, flags, itimerspec, 0));
+        call!(script, timerfd_settime(fd, flags, itimerspec(interval, value), 0));
         if ticks > 0 {
             call!(script, ioctl(fd, TFD_IOC_SET_TICKS, [ticks]));
         }

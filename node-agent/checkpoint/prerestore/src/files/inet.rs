@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::Stage;
 use super::read::RawFile;
 use super::socket::{BUFFER_BYTES_MAX, CLOSED, ESTABLISHED, LISTENING, RawSocket, Settings, require_unset};
-use super::tcp::Connection;
+use super::tcp::{self, Connection, SYN_SENT};
 use crate::error::{Error, Result, Unsupported, require};
 use crate::script::{Script, Step, call};
 
@@ -41,7 +41,14 @@ enum Role {
     },
     Connection(Connection),
     /// A connection that both sides have closed, and that has nothing left to read.
-    Finished,
+    Finished {
+        /// Whether the task has yet to see `ECONNRESET`.
+        is_reset: bool,
+    },
+    Connecting {
+        peer: SocketAddr,
+        sequence: u32,
+    },
 }
 
 impl InetSocket {
@@ -56,18 +63,29 @@ impl InetSocket {
         let settings = Settings::read(socket, &fd, raw)?;
         let [local, peer] = addresses(socket)?;
 
+        let error: i32 = sock.get("sk_err")?;
         let role = match (socket.kind, socket.state) {
             (libc::SOCK_DGRAM, state) => Role::Udp { peer: (state == ESTABLISHED).then_some(peer) },
-            (_, CLOSED) if sock.get::<u8>("sk_shutdown")? == BOTH_WAYS => Role::Finished,
+            (_, CLOSED) if sock.get::<u8>("sk_shutdown")? == BOTH_WAYS => {
+                Role::Finished { is_reset: error == libc::ECONNRESET }
+            }
+            (_, SYN_SENT) => Role::Connecting { peer, sequence: tcp::initial_sequence(socket)? },
             (_, CLOSED) => Role::Unconnected,
             (_, LISTENING) => Role::Listener { backlog: socket.backlog()? },
             _ => Role::Connection(Connection::read(socket, &fd, [local, peer], raw.survey)?),
         };
 
+        // A finished connection fails each write with `EPIPE` anyway.
+        let keeps_error =
+            matches!((&role, error), (_, 0) | (Role::Finished { .. }, libc::ECONNRESET | libc::EPIPE));
+        require(keeps_error, Unsupported::SocketFeature("sk_err"))?;
+
         let mut needs_buffers = sock.get::<u8>("sk_userlocks")? & BUFFER_LOCKS != 0;
         match &role {
             Role::Connection(connection) => needs_buffers |= connection.is_busy(),
-            Role::Finished => require(rustix::io::ioctl_fionread(&fd)? == 0, Unsupported::TcpState(CLOSED))?,
+            Role::Finished { .. } => {
+                require(rustix::io::ioctl_fionread(&fd)? == 0, Unsupported::TcpState(CLOSED))?
+            }
             _ => require_unset(sock, &["sk_shutdown", "sk_ack_backlog"])?,
         }
         let buffers = [sock.get("sk_sndbuf")?, sock.get("sk_rcvbuf")?];
@@ -99,7 +117,10 @@ impl InetSocket {
             return resize_buffers(fd, sizes, script);
         }
 
-        if let Role::Finished = self.role {
+        if let Role::Finished { is_reset } = self.role {
+            if is_reset {
+                tcp::reset(fd, self.local, script);
+            }
             call!(script, shutdown(fd, libc::SHUT_RDWR)).tolerating(libc::ENOTCONN);
             return Ok(());
         }
@@ -124,6 +145,9 @@ impl InetSocket {
     pub(super) fn activate(&self, fd: i32, spare_fd: i32, script: &mut Script) -> Result<()> {
         if let Role::Connection(connection) = &self.role {
             connection.resume(fd, self.local, spare_fd, script)?;
+        }
+        if let Role::Connecting { peer, sequence } = self.role {
+            tcp::connect(fd, peer, sequence, script);
         }
         resize_buffers(fd, self.buffers, script)?;
         self.settings.set_options(fd, |option| SET_LAST.contains(&option), script)

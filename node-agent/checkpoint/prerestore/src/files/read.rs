@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::MetadataExt;
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicUsize;
 
 use checkpoint_fixups::locks::held_locks;
 use checkpoint_fixups::loopback::LoopbackBlock;
@@ -16,6 +16,7 @@ use dray_linux::process::{duplicate_fd, pidfd};
 use super::epoll::Epoll;
 use super::events::{EventFile, EventKind};
 use super::inet::InetSocket;
+use super::inotify::Inotify;
 use super::locks::Lock;
 use super::pipes::Pipe;
 use super::socket::RawSocket;
@@ -41,8 +42,13 @@ pub(super) struct Survey<'a> {
     pub(super) ids: HashMap<u64, FileId>,
     homes: Vec<Home<'a>>,
     pidfds: BTreeMap<Id, OwnedFd>,
-    loopback: OnceLock<Option<LoopbackBlock>>,
+    /// Counts the inotify watches.
+    pub(super) watches: AtomicUsize,
+    loopback: &'a Loopback,
 }
+
+/// Blocks a task's loopback traffic, from its first local connection until all its containers are read.
+pub(crate) type Loopback = OnceLock<Option<LoopbackBlock>>;
 
 /// The first descriptor of a file.
 #[derive(Clone, Copy)]
@@ -78,14 +84,15 @@ struct Found {
 
 /// Fails if a running container has a kind of file that isn't supported. This touches none of them.
 pub(crate) fn check(container: &Container, resolver: &Resolver) -> Result<()> {
-    let survey = Survey::new(container, resolver)?;
+    let untouched = Loopback::new();
+    let survey = Survey::new(container, resolver, &untouched)?;
     survey.homes.iter().try_for_each(|home| survey.open(*home)?.kind().map(drop))
 }
 
 /// Reads the files of a frozen container, whose network must be cut off.
 #[tracing::instrument(name = "files", level = "debug", skip_all)]
-pub(crate) fn read(container: &Container, resolver: &Resolver) -> Result<Files> {
-    let survey = Survey::new(container, resolver)?;
+pub(crate) fn read(container: &Container, resolver: &Resolver, loopback: &Loopback) -> Result<Files> {
+    let survey = Survey::new(container, resolver, loopback)?;
     let found = map_in_parallel(survey.homes.chunks(FILES_PER_JOB), |homes| {
         homes.iter().map(|home| survey.open(*home)?.read()).collect::<Result<Vec<_>>>()
     });
@@ -114,7 +121,7 @@ pub(crate) fn read(container: &Container, resolver: &Resolver) -> Result<Files> 
 }
 
 impl<'a> Survey<'a> {
-    fn new(container: &'a Container, resolver: &'a Resolver) -> Result<Self> {
+    fn new(container: &'a Container, resolver: &'a Resolver, loopback: &'a Loopback) -> Result<Self> {
         let mut survey = Self {
             container,
             spec: &resolver.spec,
@@ -123,7 +130,8 @@ impl<'a> Survey<'a> {
             ids: HashMap::new(),
             homes: Vec::new(),
             pidfds: BTreeMap::new(),
-            loopback: OnceLock::new(),
+            watches: AtomicUsize::new(0),
+            loopback,
         };
         for process in container.0.values() {
             survey.add(process)?;
@@ -193,14 +201,20 @@ impl RawFile<'_> {
         let linked =
             self.survey.resolver.resolve(key, || self.process.proc_path(format_args!("fd/{}", self.fd)))?;
         let name = match &linked {
-            Linked::Memory(file) => {
-                return Ok(Kind::Plain(Object::SharedMemory { inode: file.metadata.ino() }));
+            Linked::Unnamed(file) => {
+                let is_linkable =
+                    file.directory.is_some() && self.process.threads[0].handle.is_linkable(self.fd)?;
+                return Ok(Kind::Plain(Object::Unnamed { inode: file.inode(), is_linkable }));
             }
             Linked::Other(name) if is_usable => name.to_str().unwrap_or_default(),
             _ => "",
         };
 
         Ok(match name {
+            "anon_inode:inotify" => Kind::Plain(Object::Inotify(Inotify::read(self)?)),
+            "anon_inode:[pidfd]" => {
+                Kind::Plain(Object::Pidfd(self.pidfd_process()?.ok_or(Unsupported::File(name.into()))?))
+            }
             "anon_inode:[eventpoll]" => Kind::Epoll,
             "anon_inode:[eventfd]" => Kind::Event(EventKind::Counter),
             "anon_inode:[signalfd]" => Kind::Event(EventKind::Signals),
@@ -242,6 +256,16 @@ impl RawFile<'_> {
         let file = OpenFile { flags: self.flags()?, position, recipient: self.recipient()?, object };
         self.survey.resolver.budget.charge((&file, &pipe))?;
         Ok(Found { file, pipe, may_be_locked: self.inode.is_set("i_flctx")? })
+    }
+
+    /// Returns `None` for a process that has exited, or a single thread (`PIDFD_THREAD`, which is `O_EXCL`).
+    fn pidfd_process(&self) -> io::Result<Option<Id>> {
+        if self.flags()? & libc::O_EXCL != 0 {
+            return Ok(None);
+        }
+        let info = std::fs::read_to_string(self.process.proc_path(format_args!("fdinfo/{}", self.fd)))?;
+        let pid = info.lines().find_map(|line| line.strip_prefix("Pid:")?.trim().parse().ok());
+        Ok(pid.and_then(|pid| self.survey.container.by_pid(pid)).map(|process| process.id))
     }
 
     fn recipient(&self) -> Result<Option<SignalRecipient>> {

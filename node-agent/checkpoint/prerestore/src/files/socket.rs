@@ -64,7 +64,7 @@ impl RawSocket {
 impl Settings {
     pub(super) fn read(socket: &RawSocket, fd: &OwnedFd, raw: &RawFile<'_>) -> Result<Self> {
         let RawSocket { sock, family, kind, protocol, state } = socket;
-        require_unset(sock, &["sk_err", "sk_error_queue.qlen", "sk_filter", "sk_zckey"])?;
+        require_unset(sock, &["sk_error_queue.qlen", "sk_filter", "sk_zckey"])?;
         // Peeking would move the offset.
         require(
             sock.get::<u32>("sk_peek_off")?.cast_signed() < 0,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{FileId, Table};
 use crate::error::{Error, Result, require};
-use crate::script::{Script, call};
+use crate::script::{Script, Step, call};
 use crate::{INIT, Id};
 
 /// A descriptor of a process.
@@ -101,7 +101,10 @@ impl<'a> Tables<'a> {
     /// Returns a new descriptor for a new description of the same file.
     pub(super) fn reopen(&mut self, from: Place, flags: i32) -> i32 {
         let fd = self.next_fd();
-        self.script.reopen(from.process, from.fd, flags & !libc::O_NOFOLLOW).returning(fd);
+        // `O_TMPFILE` includes `O_DIRECTORY`.
+        self.script
+            .reopen(from.process, from.fd, flags & !(libc::O_NOFOLLOW | libc::O_DIRECTORY))
+            .returning(fd);
         fd
     }
 
@@ -169,6 +172,7 @@ impl<'a> Tables<'a> {
 
     /// Gives the files to their other processes, and closes all that is parked.
     pub(super) fn complete(&mut self) {
+        self.script.push(Step::Barrier);
         for process in self.processes.keys().copied().collect::<Vec<_>>() {
             self.script.switch_to(process);
             while let Some(&file) = self.table().missing.keys().next() {
@@ -180,7 +184,9 @@ impl<'a> Tables<'a> {
             for fd in &table.open - &table.wanted {
                 self.close(fd);
             }
+            self.script.push(Step::InBackground);
         }
+        self.script.push(Step::Barrier);
     }
 
     fn pidfd(&mut self, process: Id) -> i32 {

@@ -23,6 +23,7 @@ use super::socket::{ESTABLISHED, RawSocket, peek, send, unread_bytes};
 use crate::error::{Error, Result, Unsupported, require};
 use crate::script::{Script, call};
 
+pub(super) const SYN_SENT: u8 = 2;
 const FIN_WAIT_1: u8 = 4;
 const FIN_WAIT_2: u8 = 5;
 const CLOSE_WAIT: u8 = 8;
@@ -309,6 +310,36 @@ impl Outgoing {
     fn is_empty(&self) -> bool {
         self.unacknowledged.is_empty() && self.unsent.is_empty()
     }
+}
+
+/// Returns the sequence number of a SYN that has no answer yet, and no data (`TCP_FASTOPEN`).
+pub(super) fn initial_sequence(socket: &RawSocket) -> Result<u32> {
+    let tcp = socket.read_as("tcp_sock")?;
+    let sequence: u32 = tcp.get("snd_una")?;
+    require(tcp.get::<u32>("write_seq")? == sequence.wrapping_add(1), Unsupported::TcpState(SYN_SENT))?;
+    Ok(sequence)
+}
+
+/// Sends a SYN that the peer takes for a repetition of the original's.
+pub(super) fn connect(fd: i32, peer: SocketAddr, sequence: u32, script: &mut Script) {
+    set(fd, TCP_REPAIR, [REPAIR_ON], script);
+    set(fd, TCP_REPAIR_QUEUE, [SEND_QUEUE], script);
+    set(fd, TCP_QUEUE_SEQ, [sequence], script);
+    set(fd, TCP_REPAIR, [REPAIR_OFF], script);
+
+    let peer = encode(peer);
+    call!(script, connect(fd, &peer[..], peer.len())).tolerating(libc::EINPROGRESS);
+}
+
+/// Leaves `ECONNRESET` in a new socket, by dissolving a connection to nobody on this host.
+pub(super) fn reset(fd: i32, local: SocketAddr, script: &mut Script) {
+    const DISCARD_PORT: u16 = 9;
+
+    let nobody = encode(SocketAddr::new(local.ip(), DISCARD_PORT));
+    set(fd, TCP_REPAIR, [REPAIR_ON], script);
+    call!(script, connect(fd, &nobody[..], nobody.len()));
+    set(fd, TCP_REPAIR, [REPAIR_OFF], script);
+    call!(script, connect(fd, [libc::AF_UNSPEC.cast_unsigned()], size_of::<u32>()));
 }
 
 /// Reads the last `length` bytes that the task has written. Only this needs the original in repair mode.

@@ -82,6 +82,7 @@ pub(super) fn check_connections(files: &[OpenFile]) -> Result<()> {
 impl UnixSocket {
     pub(super) fn read(socket: &RawSocket, raw: &RawFile<'_>) -> Result<Self> {
         let unix = socket.read_as("unix_sock")?;
+        require_unset(&socket.sock, &["sk_err"])?;
         require_unset(&unix, &["scm_stat.nr_fds"])?;
         if unix.has("oob_skb") {
             require_unset(&unix, &["oob_skb"])?;

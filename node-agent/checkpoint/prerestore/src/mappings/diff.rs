@@ -156,7 +156,8 @@ mod tests {
                     mappings.push(Mapping {
                         span: Span { start, end: start + length * PAGE_BYTES },
                         flags,
-                        backing: shift.map_or(Backing::Anonymous, |_| Backing::SharedMemory { inode: 1 }),
+                        backing: shift
+                            .map_or(Backing::Anonymous, |_| Backing::SharedMemory { inode: [0, 1] }),
                         offset: shift.map_or(0, |shift| start + shift * PAGE_BYTES),
                     });
                 }

@@ -6,23 +6,36 @@ use std::sync::Arc;
 use checkpoint_inspect::preflight::anonymous_bytes;
 use checkpoint_process::threads::map_in_parallel;
 
-use super::{FrozenScan, Source, StoppedThreads};
+use super::StoppedThreads;
+use super::follower::{ContainerScan, Follower};
+use crate::aio::AioContext;
+use crate::budget::ZOMBIES_MAX;
 use crate::container::{Container, PidNamespace, Process, SourceSpec};
 use crate::error::{Result, Unsupported, require};
 use crate::mappings::{LateMemory, Listing};
 use crate::namespaces::Namespaces;
-use crate::paths::{Linked, Resolver};
+use crate::paths::Resolver;
 use crate::process::{Settings, Zombie};
+use crate::seccomp::Filters;
 use crate::shared_memory::SharedState;
 use crate::state::{ProcessState, State};
 use crate::threads::ThreadState;
 use crate::timers::Clocks;
 use crate::tree::{self, Node};
+use crate::unnamed::{self, SmallFile};
+use crate::vdso::Proxy;
 use crate::x86_64::Registers;
 use crate::{INIT, Id, files, system_v};
 
 /// `CAP_NET_ADMIN` and `CAP_SYS_ADMIN`, with which a task can change what the target sets up by itself.
 const ADMIN_CAPABILITIES: u64 = 1 << 12 | 1 << 21;
+
+/// Reads the frozen containers of a task, which share their network and their IPC objects.
+pub(super) struct Describer {
+    loopback: files::Loopback,
+    segments: system_v::Unclaimed,
+    replaces_vdso: bool,
+}
 
 /// Runs the readers that a running container doesn't notice, for their errors.
 pub(super) fn check(container: &Container, spec: &Arc<SourceSpec>) -> Result<()> {
@@ -36,58 +49,121 @@ pub(super) fn check(container: &Container, spec: &Arc<SourceSpec>) -> Result<()>
     for process in container.0.values() {
         // An `exec` command ends before the freeze.
         require(process.parent != 0 || process.id == INIT, Unsupported::Unsettled)?;
-        Listing::read(process.pid, &resolver)?.complete()?;
+        for ring in Listing::read(process.pid, &resolver)?.complete()?.aio_rings {
+            AioContext::read(process, ring)?;
+        }
+        Filters::read(process, &resolver)?;
         Settings::read(process, &resolver, host)?;
         ThreadState::read(&process.threads[0], process, spec)?;
     }
-    groups(&container.0.values().collect::<Vec<_>>())?;
-    files::check(container, &resolver)
+    groups(container, &zombies(container, PidNamespace::of(spec.container.init)?)?)?;
+    system_v::Unclaimed::read(container.init()?)?;
+
+    let mapped = resolver.unnamed_files();
+    files::check(container, &resolver)?;
+    for (inode, file) in resolver.unnamed_files() {
+        if file.directory.is_some() || !mapped.contains_key(&inode) {
+            unnamed::check(&file, spec)?;
+        }
+    }
+    Ok(())
 }
 
-pub(super) fn read(source: &Source, scan: &FrozenScan, threads: &StoppedThreads) -> Result<State> {
-    let FrozenScan { container, listings, resolver } = scan;
-    let spec = &source.spec;
-    let init = container.init()?;
-    threads.ensure_count(container.0.values().map(|process| process.threads.len()).sum())?;
-    ensure_separate(container)?;
-
-    let host = Clocks::of_host()?;
-    let processes = map_in_parallel(container.0.values(), |process| {
-        let present = &source.originals[&process.id].present;
-        let memory = LateMemory::read(process.pid, &listings[&process.id], present)?;
-        let state = ProcessState {
-            settings: Settings::read(process, resolver, host)?,
-            memory: resolver.budget.charge(memory)?,
-            threads: read_threads(process, threads, resolver, host)?,
-        };
-        Ok((process.id, state))
-    });
-    let zombies = zombies(container, source.namespace)?;
-
-    let mut late = Vec::new();
-    for (id, listing) in listings {
-        late.extend(listing.late.iter().map(|mapping| (container.0[id].pid, mapping)));
+impl Describer {
+    pub(super) fn new(main: &Container, replaces_vdso: bool) -> Result<Self> {
+        Ok(Self {
+            loopback: files::Loopback::new(),
+            segments: system_v::Unclaimed::read(main.init()?)?,
+            replaces_vdso,
+        })
     }
 
-    Ok(State {
-        processes: processes.into_iter().collect::<Result<_>>()?,
-        clocks: Clocks::of(init.pid)?,
-        anonymous_bytes: match container.0.len() {
-            1 => None,
-            _ => Some(anonymous_bytes(init.pid, &spec.container.freezer)?),
-        },
-        namespaces: Namespaces::read(init, &spec.container.mounts)?,
-        segments: system_v::read(init, &late, spec)?,
-        groups: groups(&container.0.values().chain(&zombies).collect::<Vec<_>>())?,
-        zombies: zombies
-            .iter()
-            .map(|zombie| resolver.budget.charge(Zombie::read(zombie, spec)?))
-            .collect::<Result<_>>()?,
-        files: files::read(container, resolver)?,
-        // These list what the resolver has found above.
-        shared_memory: shared_memory(source, resolver)?,
-        transferred_files: resolver.transferred_files(),
-    })
+    pub(super) fn read(
+        &mut self,
+        follower: &Follower,
+        scan: &ContainerScan,
+        threads: &StoppedThreads,
+    ) -> Result<State> {
+        let ContainerScan { container, listings, resolver } = scan;
+        let spec = &follower.spec;
+        let init = container.init()?;
+        threads.ensure_count(container.0.values().map(|process| process.threads.len()).sum())?;
+        ensure_separate(container)?;
+
+        let processes = self.read_processes(follower, scan, threads)?;
+        let zombies = zombies(container, follower.namespace)?;
+        let mut late = Vec::new();
+        for (id, listing) in listings {
+            late.extend(listing.late.iter().map(|mapping| (container.0[id].pid, mapping)));
+        }
+
+        let mut state = State {
+            processes,
+            clocks: Clocks::of(init.pid)?,
+            anonymous_bytes: match container.0.len() {
+                1 => None,
+                _ => Some(anonymous_bytes(init.pid, &spec.container.freezer)?),
+            },
+            namespaces: Namespaces::read(init, &spec.container.mounts)?,
+            segments: self.segments.claim(&late, spec)?,
+            groups: groups(container, &zombies)?,
+            zombies: zombies
+                .iter()
+                .map(|zombie| resolver.budget.charge(Zombie::read(zombie, spec)?))
+                .collect::<Result<_>>()?,
+            files: files::read(container, resolver, &self.loopback)?,
+            // These list what the resolver has found above.
+            shared_memory: shared_memory(resolver)?,
+            small_files: small_files(follower, resolver)?,
+            transferred_files: resolver.transferred_files(),
+        };
+        state.complete_connects();
+
+        // Even a frozen process can be killed, and then its structs may have been freed while they were read.
+        for process in container.0.values() {
+            let mm = process.threads[0].handle.read()?.get::<u64>("mm")?;
+            require(mm == process.task().get::<u64>("mm")?, Unsupported::Unsettled)?;
+        }
+        Ok(state)
+    }
+
+    pub(super) fn finish(self) -> Result<()> {
+        self.segments.ensure_empty()
+    }
+
+    fn read_processes(
+        &self,
+        follower: &Follower,
+        scan: &ContainerScan,
+        stopped: &StoppedThreads,
+    ) -> Result<BTreeMap<Id, ProcessState>> {
+        let ContainerScan { container, listings, resolver } = scan;
+        let host = Clocks::of_host()?;
+
+        let states = map_in_parallel(container.0.values(), |process| {
+            let listing = &listings[&process.id];
+            let memory = LateMemory::read(process.pid, listing, &follower.originals[&process.id].present)?;
+            let aio = listing
+                .aio_rings
+                .iter()
+                .map(|ring| resolver.budget.charge(AioContext::read(process, *ring)?));
+            let threads = read_threads(process, stopped, resolver, host)?;
+            let positions = threads.iter().map(|(_, registers)| registers.instruction_pointer());
+            let vdso =
+                if self.replaces_vdso { Some(Proxy::read(process.pid, listing, positions)?) } else { None };
+
+            let state = ProcessState {
+                settings: resolver.budget.charge(Settings::read(process, resolver, host)?)?,
+                memory: resolver.budget.charge(memory)?,
+                aio: aio.collect::<Result<_>>()?,
+                vdso: resolver.budget.charge(vdso)?,
+                filters: Filters::read(process, resolver)?,
+                threads,
+            };
+            Ok((process.id, state))
+        });
+        states.into_iter().collect()
+    }
 }
 
 fn read_threads(
@@ -106,14 +182,15 @@ fn read_threads(
     Ok(threads)
 }
 
-fn shared_memory(source: &Source, resolver: &Resolver) -> Result<Vec<SharedState>> {
-    let mut states = Vec::new();
-    for (inode, file) in resolver.memory_files() {
-        // Scans find only the memfds that are mapped.
-        require(source.shared.has(inode), Linked::Memory(file.clone()).unsupported())?;
-        states.push(SharedState::read(&file, &source.spec)?);
-    }
-    Ok(states)
+fn shared_memory(resolver: &Resolver) -> Result<Vec<SharedState>> {
+    let memfds = resolver.unnamed_files().into_values().filter(|file| file.directory.is_none());
+    memfds.map(|file| SharedState::read(&file, &resolver.spec)).collect()
+}
+
+/// Scans find only the memfds that are mapped.
+fn small_files(follower: &Follower, resolver: &Resolver) -> Result<Vec<SmallFile>> {
+    let unsent = resolver.unnamed_files().into_values().filter(|file| !follower.shared.has(file.inode()));
+    unsent.map(|file| resolver.budget.charge(SmallFile::read(&file, &resolver.spec)?)).collect()
 }
 
 /// Checks that processes share nothing that a fork copies.
@@ -138,17 +215,27 @@ fn zombies(container: &Container, namespace: PidNamespace) -> Result<Vec<Process
             }
         }
     }
+    require(zombies.len() <= ZOMBIES_MAX, Unsupported::Size)?;
     Ok(zombies)
 }
 
-/// Returns [`State::groups`], if forks can recreate the sessions and each group has its leader.
-fn groups(processes: &[&Process]) -> Result<BTreeMap<Id, Id>> {
-    let nodes: Vec<_> = processes.iter().map(|process| (process.id, Node::of(process))).collect();
+/// Returns [`State::groups`], if forks can recreate the sessions and the groups.
+fn groups(container: &Container, zombies: &[Process]) -> Result<BTreeMap<Id, Id>> {
+    let all = || container.0.values().chain(zombies);
+    let nodes: BTreeMap<_, _> = all().map(|process| (process.id, Node::of(process))).collect();
     let order = tree::creation_order(&nodes.iter().map(|(id, node)| (*id, node)).collect());
-    require(order.len() == processes.len(), Unsupported::Orphan)?;
+    require(order.len() == nodes.len(), Unsupported::Orphan)?;
 
-    let moved = processes.iter().filter(|process| process.group != process.session);
+    // Zombies are created last, when their sessions' members would hold their IDs.
+    let is_zombie = |id| nodes.contains_key(&id) && !container.0.contains_key(&id);
+    require(
+        all().all(|process| process.session == process.id || !is_zombie(process.session)),
+        Unsupported::Orphan,
+    )?;
+
+    let moved = all().filter(|process| process.group != process.session);
     let groups: BTreeMap<_, _> = moved.map(|process| (process.id, process.group)).collect();
-    require(groups.values().all(|group| groups.get(group) == Some(group)), Unsupported::Orphan)?;
+    let has_left = |leader: &Id| nodes.contains_key(leader) && groups.get(leader) != Some(leader);
+    require(!groups.values().any(has_left), Unsupported::Orphan)?;
     Ok(groups)
 }

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use checkpoint_inspect::preflight::wait_for_aio;
 use checkpoint_memory::dirty::{
     DirtyTracking, PageBatch, PageReadError, ScannedPages, WriteTracker, page_checksum, read_pages,
     zero_page_checksum,
@@ -15,7 +16,7 @@ use checkpoint_process::ranges::{Ranges, Span};
 use super::Sink;
 use crate::Id;
 use crate::container::Process;
-use crate::error::Result;
+use crate::error::{Result, Unsupported, require};
 use crate::mappings::{AddressSpace, Backing, Listing, Mapping};
 use crate::paths::Resolver;
 use crate::tree::Node;
@@ -61,6 +62,10 @@ impl Original {
 
     pub(super) fn scan_frozen(&mut self, process: &Process, resolver: &Resolver) -> Result<Listing> {
         let mut listing = Listing::read(process.pid, resolver)?.complete()?;
+        if !listing.aio_rings.is_empty() {
+            require(wait_for_aio(&resolver.spec.container.freezer)?.is_none(), Unsupported::Aio)?;
+        }
+
         let private = listing.private();
         let files =
             private.iter().filter(|one| one.backing != Backing::Anonymous).map(|one| one.span).collect();

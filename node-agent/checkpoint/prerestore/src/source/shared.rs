@@ -16,8 +16,9 @@ use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Ranges};
 use checkpoint_process::sys::mapped::MappedFile;
 
 use super::Sink;
+use crate::Inode;
 use crate::error::Result;
-use crate::paths::{MemoryFile, Resolver};
+use crate::paths::{Resolver, UnnamedFile};
 use crate::shared_memory::SharedLayout;
 use crate::update::Update;
 
@@ -26,8 +27,7 @@ const MAPPED_PAGES_MAX: usize = (256 << 30) / PAGE;
 
 #[derive(Default)]
 pub(super) struct SharedFiles {
-    /// By inode number.
-    files: BTreeMap<u64, SharedFile>,
+    files: BTreeMap<Inode, SharedFile>,
     count: u32,
     pub(super) compare_time: Duration,
 }
@@ -35,7 +35,7 @@ pub(super) struct SharedFiles {
 struct SharedFile {
     number: u32,
     /// `None` if the last scan hasn't found it. The copy keeps it until no mapping refers to it.
-    original: Option<Arc<MemoryFile>>,
+    original: Option<Arc<UnnamedFile>>,
     /// The layout that the copy has.
     sent: Option<SharedLayout>,
     checksums: FileChecksums,
@@ -49,7 +49,9 @@ struct SharedFile {
 
 impl SharedFiles {
     pub(super) fn find(&mut self, resolver: &Resolver) {
-        let mut found = resolver.memory_files();
+        let mut found = resolver.unnamed_files();
+        found.retain(|_, file| file.directory.is_none());
+
         for (inode, file) in &mut self.files {
             file.original = found.remove(inode);
         }
@@ -59,7 +61,7 @@ impl SharedFiles {
         }
     }
 
-    pub(super) fn has(&self, inode: u64) -> bool {
+    pub(super) fn has(&self, inode: Inode) -> bool {
         self.files.get(&inode).is_some_and(|file| file.original.is_some())
     }
 
@@ -105,7 +107,7 @@ impl SharedFiles {
     /// Removes the files that are gone, and that the copy no longer maps.
     pub(super) fn send_removals(
         &mut self,
-        is_mapped: impl Fn(u64) -> bool,
+        is_mapped: impl Fn(Inode) -> bool,
         sink: &mut dyn Sink,
     ) -> Result<()> {
         for (_, file) in
@@ -124,7 +126,7 @@ impl SharedFiles {
 }
 
 impl SharedFile {
-    fn new(number: u32, original: Arc<MemoryFile>) -> Self {
+    fn new(number: u32, original: Arc<UnnamedFile>) -> Self {
         Self {
             number,
             original: Some(original),
@@ -166,7 +168,7 @@ impl SharedFile {
     }
 
     fn send_pages(&mut self, sink: &mut dyn Sink) -> Result<()> {
-        let Some(Ok(file)) = self.original.as_deref().map(MemoryFile::open) else { return Ok(()) };
+        let Some(Ok(file)) = self.original.as_deref().map(UnnamedFile::open) else { return Ok(()) };
         self.discard(sink)?;
 
         while let Some(part) = self.unsent.split_off_first(sink.allowance()) {

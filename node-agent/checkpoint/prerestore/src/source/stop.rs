@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
-use std::panic::resume_unwind;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -14,12 +13,15 @@ use checkpoint_memory::dirty::process::sharing_address_space;
 use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer};
 use checkpoint_process::kernel::KernelThread;
 use checkpoint_process::sys::ptrace::{self, ResumeMode, StopReason, TraceEvent};
+use dray_linux::process::on_own_thread;
 use nix::fcntl::Flock;
 
 use crate::error::{Result, Unsupported, require};
 use crate::x86_64::Registers;
 
 const POLL_INTERVAL: Duration = Duration::from_micros(30);
+/// How long threads get to leave a vDSO that will be replaced. One that spins on the clock needs several tries.
+const VDSO_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The threads of a frozen container, by their IDs on the host.
 pub struct StoppedThreads {
@@ -30,17 +32,22 @@ pub struct StoppedThreads {
 
 #[derive(Default)]
 struct Stopper {
+    vdso_deadline: Option<Instant>,
     interrupted: BTreeSet<i32>,
     stopped: BTreeMap<i32, Registers>,
 }
 
 impl StoppedThreads {
     /// After an error, the container may be frozen or running.
-    pub fn freeze(freezer: &Freezer) -> Result<Self> {
+    pub(super) fn freeze(freezer: &Freezer, leaves_vdso: bool) -> Result<Self> {
         let exec_lock = freezer.block_exec().ok();
+        let stopper = Stopper {
+            vdso_deadline: leaves_vdso.then(|| Instant::now() + VDSO_TIMEOUT),
+            ..Stopper::default()
+        };
+
         // The kernel releases all tracees when their tracer's thread exits.
-        let stopped = thread::scope(|scope| scope.spawn(|| Stopper::default().run(freezer)).join());
-        Ok(Self { registers: stopped.unwrap_or_else(|panic| resume_unwind(panic))?, exec_lock })
+        Ok(Self { registers: on_own_thread(|| stopper.run(freezer))?, exec_lock })
     }
 
     pub(super) fn registers(&self, tid: i32) -> Result<Registers> {
@@ -94,6 +101,15 @@ impl Stopper {
         Ok(has_found)
     }
 
+    /// A thread that a signal has stopped must not run. If any stays inside, the description refuses it.
+    fn must_run_on(&self, tid: i32, registers: &Registers) -> bool {
+        let is_running_vdso = |thread: KernelThread| {
+            Ok(thread.vdso()?.contains(&registers.instruction_pointer()) && !thread.is_stopped()?)
+        };
+        self.vdso_deadline.is_some_and(|deadline| Instant::now() < deadline)
+            && KernelThread::get(tid).and_then(is_running_vdso).unwrap_or(false)
+    }
+
     /// A request fails if its thread has just been killed, which is the thread's next event.
     fn poll(&mut self) -> io::Result<()> {
         match ptrace::next_event(ptrace::ANY_TRACEE, libc::WNOHANG)? {
@@ -108,6 +124,11 @@ impl Stopper {
             }
             Some((tid, TraceEvent::Stopped(_))) => match Registers::read(tid) {
                 Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}
+                Ok(registers) if self.must_run_on(tid, &registers) => {
+                    let _killed = ptrace::resume(tid, ResumeMode::Continue, 0);
+                    thread::sleep(POLL_INTERVAL);
+                    let _killed = ptrace::interrupt(tid);
+                }
                 registers => {
                     self.stopped.insert(tid, registers?);
                     self.interrupted.remove(&tid);

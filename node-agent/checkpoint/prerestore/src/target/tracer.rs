@@ -9,6 +9,7 @@ use std::os::unix::fs::FileExt;
 use checkpoint_process::inject::{InjectError, InjectionSession};
 use checkpoint_process::ranges::{Ranges, Span};
 use checkpoint_process::sys::ptrace::{self, ResumeMode, StopReason, TraceEvent};
+use checkpoint_process::vmas;
 use dray_linux::process::{duplicate_fd, open_memory, pidfd};
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::uio::{RemoteIoVec, process_vm_writev};
@@ -18,13 +19,13 @@ use syscalls::Sysno;
 use super::batch::{self, Batch};
 use crate::error::{Error, Result, Unsupported, require};
 use crate::script::{Script, Step};
-use crate::x86_64::{STUB, STUB_CODE, StubProgress, enter_stub, stub_progress};
-use crate::{INIT, Id, paths, signals, system_v};
+use crate::x86_64::{RESULT, SCRATCH, STUB, STUB_CODE, StubProgress, enter_stub, stub_progress};
+use crate::{INIT, Id, mappings, paths, signals, system_v};
 
 pub(super) struct Tracer {
     tids: BTreeMap<Id, i32>,
-    /// The thread that the last batch has created.
-    spawned: Option<i32>,
+    /// The threads that have stopped while another was awaited: new ones, or those in the background.
+    stopped: BTreeMap<i32, StopReason>,
 }
 
 impl Tracer {
@@ -44,7 +45,7 @@ impl Tracer {
 
         ptrace::take_control(init)?;
         ptrace::set_signal_mask(init, signals::building_mask())?;
-        Ok(Self { tids: [(INIT, init)].into(), spawned: None })
+        Ok(Self { tids: [(INIT, init)].into(), stopped: BTreeMap::new() })
     }
 
     pub(super) fn tid(&self, thread: Id) -> Result<i32> {
@@ -54,6 +55,7 @@ impl Tracer {
     pub(super) fn run(&mut self, script: &Script) -> Result<()> {
         require(!script.is_truncated(), Unsupported::Size)?;
 
+        let mut background = Vec::new();
         for steps in script.steps.chunk_by(|one, next| one.0 == next.0) {
             let thread = steps[0].0;
             let mut batch = Batch::default();
@@ -66,6 +68,21 @@ impl Tracer {
                         batch.push(call);
                     }
                     Step::Exited => self.run_last_batch(thread, &take(&mut batch))?,
+                    Step::InBackground => {
+                        start(self.tid(thread)?, &batch)?;
+                        background.push((thread, take(&mut batch)));
+                    }
+                    Step::Barrier => {
+                        for (thread, batch) in background.drain(..) {
+                            self.finish_batch(thread, &batch)?;
+                        }
+                        self.run_batch(thread, &take(&mut batch))?;
+                    }
+                    Step::IfZero(call) => {
+                        if self.run_batch(thread, &take(&mut batch))? == 0 {
+                            batch.push(call);
+                        }
+                    }
                     other => {
                         self.run_batch(thread, &take(&mut batch))?;
                         self.perform(thread, other)?;
@@ -104,10 +121,11 @@ impl Tracer {
     fn perform(&mut self, thread: Id, step: &Step) -> Result<()> {
         let tid = self.tid(thread)?;
         match step {
-            Step::Call(_) | Step::Exited => {}
+            Step::Call(_) | Step::Exited | Step::InBackground | Step::Barrier | Step::IfZero(_) => {}
+            Step::MoveToScratch { bytes } => self.move_to_scratch(thread, *bytes)?,
             Step::Spawned(id) => {
-                let child = match self.spawned.take() {
-                    Some(child) => child,
+                let child = match self.stopped.pop_first() {
+                    Some((child, _)) => child,
                     None => next_stop()?.0,
                 };
                 self.tids.insert(*id, child);
@@ -128,26 +146,49 @@ impl Tracer {
         Ok(())
     }
 
-    fn run_batch(&mut self, thread: Id, batch: &Batch<'_>) -> Result<()> {
-        let Some(last) = batch.calls.last() else { return Ok(()) };
+    fn move_to_scratch(&mut self, thread: Id, bytes: u64) -> Result<()> {
+        let mut address = [0; 8];
+        open_memory(self.tid(thread)?)?.read_exact_at(&mut address, RESULT)?;
+
+        let start = u64::from_ne_bytes(address);
+        let is_whole =
+            vmas::list(self.tid(thread)?)?.iter().any(|vma| vma.start == start && vma.end - start == bytes);
+        require(is_whole, Error::Differs("the size of a mapping".to_owned()))?;
+
+        let mut script = Script::default();
+        script.switch_to(thread);
+        mappings::relocate(start, SCRATCH.start, bytes, &mut script);
+        self.run(&script)
+    }
+
+    fn run_batch(&mut self, thread: Id, batch: &Batch<'_>) -> Result<i64> {
+        if batch.calls.is_empty() {
+            return Ok(0);
+        }
+        start(self.tid(thread)?, batch)?;
+        self.finish_batch(thread, batch)
+    }
+
+    /// Waits for a batch, and returns the result of its last call.
+    fn finish_batch(&mut self, thread: Id, batch: &Batch<'_>) -> Result<i64> {
+        let Some(last) = batch.calls.last() else { return Ok(0) };
         let tid = self.tid(thread)?;
-        start(tid, batch)?;
 
         let reason = loop {
-            match next_stop()? {
-                (child, _) if child != tid => self.spawned = Some(child),
-                (_, StopReason::Trap) => ptrace::resume(tid, ResumeMode::Continue, 0)?,
-                (_, reason) => break reason,
+            match self.stopped.remove(&tid) {
+                None => self.stopped.extend([next_stop()?]),
+                Some(StopReason::Trap) => ptrace::resume(tid, ResumeMode::Continue, 0)?,
+                Some(reason) => break reason,
             }
         };
 
         match (reason, stub_progress(tid)?) {
-            (StopReason::Signal(libc::SIGTRAP), StubProgress { calls_left: 0, .. }) => Ok(()),
+            (StopReason::Signal(libc::SIGTRAP), StubProgress { calls_left: 0, result }) => Ok(result),
             // The stub has unmapped itself.
             (StopReason::Signal(libc::SIGSEGV), StubProgress { calls_left: 1, result: 0 })
                 if last.number == Sysno::munmap =>
             {
-                Ok(())
+                Ok(0)
             }
             (_, progress) => Err(failure(thread, batch, &progress)),
         }
@@ -172,6 +213,9 @@ impl Tracer {
 }
 
 fn start(tid: i32, batch: &Batch<'_>) -> Result<()> {
+    if batch.calls.is_empty() {
+        return Ok(());
+    }
     require(batch.fits(), Error::Invalid("argument"))?;
 
     write_memory(tid, &batch.parts(), [Span { start: batch::ADDRESS, end: STUB.end }])?;

@@ -12,10 +12,13 @@ use super::memory::{PROBE_READ_KERNEL, cached};
 use crate::vmas::btf::layout::{self, Layout, Member};
 
 /// The structs that can be read. The whole BTF would take megabytes of memory.
-const STRUCTS: &str = "cred epitem eventfd_ctx eventpoll fdtable file files_struct fs_struct group_info \
-    inet_sock inode ip_options_rcu ipc_namespace ipv6_pinfo mm_struct nsproxy pid sighand_struct signal_struct sigqueue \
-    sock sock_reuseport socket task_exec_state task_struct tcp_sock timerfd_ctx unix_address unix_sock \
-    uts_namespace";
+const STRUCTS: &str = "\
+    bpf_prog cred dentry epitem eventfd_ctx eventpoll fdtable file files_struct fs_struct \
+    fsnotify_group fsnotify_mark_connector group_info hrtimer_clock_base inet_sock inode \
+    inotify_inode_mark ip_options_rcu ipc_namespace ipv6_pinfo k_itimer kioctx kioctx_table \
+    mm_struct nsproxy pid seccomp_filter sighand_struct signal_struct sigqueue sock \
+    sock_fprog_kern sock_reuseport socket super_block task_exec_state task_struct tcp_sock timerfd_ctx \
+    unix_address unix_sock uts_namespace";
 
 /// The most that one call reads. With its two arguments, that is one page.
 const CHUNK_BYTES: u16 = 4080;
@@ -64,6 +67,12 @@ impl KernelStruct {
         Ok(Self { layout, address, bytes: read_kernel(address, layout.bytes)? })
     }
 
+    /// Reads the struct whose member `path` is at `address`, like the kernel's `container_of`.
+    pub fn read_around(name: &str, path: &str, address: u64) -> io::Result<Self> {
+        let offset = member(layout(name)?, path)?.offset_bits as u64 / 8;
+        Self::read(name, address.wrapping_sub(offset))
+    }
+
     /// Identifies the struct for as long as it exists. The address must not leave this machine.
     pub fn address(&self) -> u64 {
         self.address
@@ -106,21 +115,20 @@ impl KernelStruct {
         Self::read(name, self.get(path)?)
     }
 
-    /// Reads the entries of the list at `head`, which are structs `name` that are linked by `link`.
+    /// Reads the entries of a `list_head` or an `hlist_head`: structs `name` that are linked by `link`.
     pub fn list(&self, head: &str, name: &str, link: &str) -> io::Result<Vec<Self>> {
         /// Ends the walk of a list that changes meanwhile.
         const ENTRIES_MAX: usize = 1 << 15;
 
-        let link_offset = member(layout(name)?, link)?.offset_bits as u64 / 8;
         let end = self.address_of(head)?;
 
         let mut entries = Vec::new();
-        let mut next: u64 = self.get(&format!("{head}.next"))?;
-        while next != end {
+        let mut next: u64 = self.get(&format!("{head}.next")).or_else(|_| self.get(head))?;
+        while next != end && next != 0 {
             if entries.len() == ENTRIES_MAX {
                 return Err(io::Error::other(format!("{}.{head} is too long", self.layout.name)));
             }
-            let entry = Self::read(name, next.wrapping_sub(link_offset))?;
+            let entry = Self::read_around(name, link, next)?;
             next = entry.get(&format!("{link}.next"))?;
             entries.push(entry);
         }

@@ -4,6 +4,7 @@
 use std::os::fd::OwnedFd;
 
 use container_checkpoint::chain;
+use container_checkpoint::locks::HeldLock;
 
 use super::{PendingRestore, attach};
 use crate::init::InitProgram;
@@ -24,7 +25,8 @@ impl Shim {
             attach(mount, &filesystem.mount)?;
         }
 
-        let blank = create(&self.bundle, None, &restore.ends, InitProgram::Blank)?;
+        let main = self.find_main().map_err(refused)?;
+        let blank = create(&self.bundle, main.as_ref(), &restore.ends, InitProgram::Blank)?;
         self.state.init = ProcessId::of(blank.pid);
         self.init = Some(blank.pidfd);
         self.persist_state();
@@ -42,13 +44,14 @@ impl Shim {
     }
 
     /// The event loop calls [`Self::hold_pre_restored`] after replying to this request.
-    pub(in crate::shim) fn adopt_blank(&mut self) -> Result<(), Refusal> {
+    pub(in crate::shim) fn adopt_blank(&mut self, locks: Vec<HeldLock>) -> Result<(), Refusal> {
         self.require_phase("complete a pre-restore", ContainerPhase::Prepared)?;
         if self.init.is_none() {
             return Err(no_process("complete a pre-restore"));
         }
 
         self.resume_output().map_err(refused)?;
+        self.defer_locks(locks);
         self.restore_verdict = None;
         self.state.phase = ContainerPhase::Restoring;
         Ok(())

@@ -105,6 +105,9 @@ def start_child():
         inherited.clear()
     try:
         random.choice([os.setsid, os.setpgrp, os.getpid])()
+        if random.randrange(3) == 0 and os.fork():
+            time.sleep(random.random() / 4)
+            os._exit(code)
         for _ in range(random.randrange(100)):
             step()
         if random.randrange(2):
@@ -116,9 +119,13 @@ def start_child():
 
 
 def reap_children():
-    for pid in list(children):
-        reaped, status = os.waitpid(pid, os.WNOHANG)
-        assert not reaped or os.waitstatus_to_exitcode(status) == children.pop(pid), status
+    try:
+        while (child := os.waitpid(-1, os.WNOHANG))[0]:
+            code = os.waitstatus_to_exitcode(child[1])
+            # Orphans have no entry.
+            assert code == children.pop(child[0], code) > 1, child
+    except ChildProcessError:
+        assert not children
 
 
 def step():

@@ -1,5 +1,5 @@
 # Each generator creates kernel objects, and checks them after the migrations.
-import fcntl, select
+import errno, fcntl, select
 
 
 def connection():
@@ -139,6 +139,147 @@ def locked_and_mapped_file():
         assert libc.flock(other.fileno(), fcntl.LOCK_SH | fcntl.LOCK_NB) == -1
 
 
+def reset_connection():
+    client, server = connection()
+    server.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack('ii', 1, 0))
+    server.close()
+    yield
+    assert client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET
+    assert client.recv(1) == b''
+
+
+def unanswered_connection():
+    IP_MINTTL = 21
+    listener, client = socket.create_server(('127.0.0.1', 0)), socket.socket()
+    listener.setsockopt(socket.IPPROTO_IP, IP_MINTTL, 255)
+    client.setblocking(False)
+    client.connect_ex(listener.getsockname())
+    address = client.getsockname()
+    yield
+    listener.setsockopt(socket.IPPROTO_IP, IP_MINTTL, 0)
+    assert listener.accept()[1] == address
+
+
+def fired_watches():
+    poller, (near, far), (reader, writer) = select.epoll(), socket.socketpair(), os.pipe()
+    os.write(writer, b'x')
+    poller.register(near, select.EPOLLOUT | select.EPOLLONESHOT)
+    poller.register(reader, select.EPOLLIN | select.EPOLLONESHOT)
+    assert len(poller.poll()) == 2 and os.read(reader, 1)
+    yield
+    far.close()
+    os.write(writer, b'x')
+    assert poller.poll(0) == []
+
+
+def unnamed_files():
+    deleted = os.open('/tmp/deleted', os.O_CREAT | os.O_RDWR, 0o640)
+    os.remove('/tmp/deleted')
+    os.pwrite(deleted, b'end', 1 << 30)
+    mapped = mmap.mmap(deleted, 3)
+    mapped[:] = b'old'
+    sealed = os.memfd_create('sealed', os.MFD_ALLOW_SEALING)
+    os.write(sealed, b'fixed')
+    fcntl.fcntl(sealed, fcntl.F_ADD_SEALS, fcntl.F_SEAL_WRITE)
+    linkable = os.open('/dev/shm', os.O_TMPFILE | os.O_RDWR)
+    yield
+    mapped[:1] = b'O'
+    assert os.pread(deleted, 3, 0) + os.pread(deleted, 9, 1 << 30) == b'Oldend'
+    assert os.readlink(f'/proc/self/fd/{deleted}') == '/tmp/deleted (deleted)'
+    assert os.pread(sealed, 9, 0) == b'fixed' and libc.write(sealed, b'x', 1) == -1
+    os.link(f'/proc/self/fd/{linkable}', '/dev/shm/linked', src_dir_fd=linkable)
+
+
+def inotify():
+    IN_CREATE = 0x100
+    queue = libc.inotify_init1(os.O_NONBLOCK)
+    os.mkdir('/dev/shm/watched')
+    paths = b'/etc', b'/var/lib', b'/dev/shm/watched', b'/usr'
+    assert [libc.inotify_add_watch(queue, path, IN_CREATE) for path in paths] == [1, 2, 3, 4]
+    for number in 1, 4:
+        libc.inotify_rm_watch(queue, number)
+    os.read(queue, 999)
+    yield
+    for number in 2, 3:
+        os.mkdir(paths[number - 1] + b'/new')
+        assert struct.unpack('i28x', os.read(queue, 999)) == (number,)
+    assert libc.inotify_add_watch(queue, b'/etc', IN_CREATE) == 5
+
+
+def posix_timers():
+    CREATE, SET, GET, DELETE = 222, 223, 224, 226
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGRTMAX])
+    event, result = struct.pack('qii48x', 7, signal.SIGRTMAX, 0), (ctypes.c_long * 4)()
+    for number, (clock, seconds) in enumerate([(0, 1000), (1, 1000), (1, 1000), (1, 0), (1, 0)]):
+        assert libc.syscall(CREATE, clock, event, result) == 0
+        assert libc.syscall(SET, number, 0, struct.pack('4q', 0, 0, seconds, 1), None) == 0
+    libc.syscall(DELETE, 1)
+    time.sleep(0.01)
+    libc.syscall(SET, 4, 0, bytes(32), None)
+    yield
+    assert libc.syscall(GET, 1, result) == -1
+    for number in 0, 2:
+        assert libc.syscall(GET, number, result) == 0 and 500 < result[2] < 1000
+    # The timer's ID is where other signals have their sender.
+    assert signal.sigtimedwait([signal.SIGRTMAX], 0).si_pid == 3
+    # Older kernels still deliver the signal of a canceled timer.
+    if [int(part) for part in os.uname().release.split('.')[:2]] >= [6, 13]:
+        assert signal.sigtimedwait([signal.SIGRTMAX], 0) is None
+
+
+def aio_events():
+    SETUP, GET_EVENTS, SUBMIT, POLL = 206, 208, 209, 5
+    context, event, counter = ctypes.c_ulong(), (ctypes.c_long * 4)(), os.eventfd(0)
+
+    def submit(data):
+        request = ctypes.c_char_p(struct.pack('qqiiq32x', data, 0, POLL, counter, select.POLLOUT))
+        assert libc.syscall(SUBMIT, context, 1, ctypes.byref(request)) == 1
+
+    def reap():
+        return libc.syscall(GET_EVENTS, context, 0, 1, event, bytes(16)) and event[0]
+
+    assert libc.syscall(SETUP, 100, ctypes.byref(context)) == 0
+    for data in 1, 2, 3:
+        submit(data)
+    assert reap() == 1
+    yield
+    submit(4)
+    assert [reap() for _ in range(4)] == [2, 3, 4, 0]
+
+
+def droppable_memory():
+    try:
+        memory = mmap.mmap(-1, 4096, 0x08)
+    except OSError:  # Linux before 6.11
+        memory = bytearray(1)
+    memory[0] = 1
+    yield
+    assert memory[0] in (0, 1)
+
+
+def poll_without_descriptors():
+    thread = threading.Thread(target=libc.poll, args=(None, 0, 999_000), daemon=True)
+    thread.start()
+    yield
+    assert thread.is_alive()
+
+
+def seccomp_filters():
+    SECCOMP, TSYNC, GETPPID, GETPGRP = 317, 1, 110, 111
+
+    def forbid(number, flags):
+        code = [(0x20, 0, 0, 0), (0x15, 0, 1, number), (6, 0, 0, 0x50001), (6, 0, 0, 0x7FFF0000)]
+        code = ctypes.create_string_buffer(b''.join(struct.pack('HBBI', *line) for line in code))
+        assert libc.syscall(SECCOMP, 1, flags, struct.pack('HP', 4, ctypes.addressof(code))) == 0
+
+    libc.prctl(38, 1, 0, 0, 0)
+    forbid(GETPPID, TSYNC)
+    forbid(GETPGRP, 0)
+    yield
+    assert libc.syscall(GETPPID) == libc.syscall(GETPGRP) == -1
+    forbid(GETPGRP, TSYNC)
+
+
 cases = [
     full_connection(),
     half_closed_connection(),
@@ -153,6 +294,16 @@ cases = [
     signals(),
     io_signal_without_the_right(),
     locked_and_mapped_file(),
+    reset_connection(),
+    unanswered_connection(),
+    fired_watches(),
+    unnamed_files(),
+    inotify(),
+    posix_timers(),
+    aio_events(),
+    droppable_memory(),
+    poll_without_descriptors(),
+    seccomp_filters(),
 ]
 for case in cases:
     next(case)

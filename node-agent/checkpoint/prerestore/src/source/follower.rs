@@ -1,0 +1,201 @@
+//! Follows one container from round to round.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+
+use checkpoint_process::threads::map_in_parallel;
+use tracing::instrument;
+
+use super::private::{Mirror, Original};
+use super::shared::SharedFiles;
+use super::{Sink, describe};
+use crate::container::{Container, PidNamespace, Process, SourceSpec};
+use crate::error::{Error, Result, Unsupported, require};
+use crate::mappings::{Backing, Listing};
+use crate::paths::Resolver;
+use crate::tree::{self, Origin, Tree};
+use crate::update::Update;
+use crate::{INIT, Id};
+
+pub(super) struct Follower {
+    pub(super) spec: Arc<SourceSpec>,
+    pub(super) namespace: PidNamespace,
+    /// The processes at the last scan.
+    pub(super) originals: BTreeMap<Id, Original>,
+    /// The processes that the target has.
+    mirrors: BTreeMap<Id, Mirror>,
+    pub(super) shared: SharedFiles,
+}
+
+/// The exact scan of a frozen container.
+pub(super) struct ContainerScan {
+    pub(super) container: Container,
+    pub(super) listings: BTreeMap<Id, Listing>,
+    pub(super) resolver: Resolver,
+}
+
+impl Follower {
+    /// Fails for most containers that the freeze would find [`Unsupported`]. This has no effect on them.
+    pub(super) fn new(spec: SourceSpec) -> Result<Self> {
+        const ATTEMPTS: usize = 3;
+
+        let source = Self {
+            namespace: PidNamespace::of(spec.container.init)?,
+            spec: Arc::new(spec),
+            originals: BTreeMap::new(),
+            mirrors: [(INIT, Mirror::blank_init())].into(),
+            shared: SharedFiles::default(),
+        };
+
+        // What changes while it is read can look like anything, but hardly the same each time.
+        let mut reasons = Vec::new();
+        while reasons.len() < ATTEMPTS {
+            match describe::check(&source.running_container()?, &source.spec) {
+                Err(Error::Unsupported(reason)) if reason != Unsupported::Unsettled => reasons.push(reason),
+                Err(Error::Os(cause)) if cause.kind() == ErrorKind::Unsupported => return Err(cause.into()),
+                _ => return Ok(source),
+            }
+        }
+        reasons.dedup();
+        match &reasons[..] {
+            [reason] => Err(reason.clone().into()),
+            _ => Ok(source),
+        }
+    }
+
+    /// Scans the running container. Returns at most how many bytes of memory the next round sends.
+    pub(super) fn scan(&mut self) -> Result<u64> {
+        let container = self.running_container()?;
+        let resolver = Resolver::new(&self.spec);
+
+        for (process, mut original) in self.take_originals(&container) {
+            // A process that can't be scanned is most likely exiting.
+            if original.scan(process, &resolver).is_ok() {
+                self.originals.insert(process.id, original);
+            }
+        }
+        self.shared.find(&resolver);
+        self.shared.compare_running();
+
+        let private = self.originals.iter().map(|(id, original)| original.unsent_bytes(self.mirrors.get(id)));
+        Ok(private.sum::<u64>() + self.shared.unsent_bytes())
+    }
+
+    /// Scans the frozen container. If it is thawed again, the rounds can go on.
+    #[instrument(level = "debug", skip_all)]
+    pub(super) fn scan_frozen(&mut self) -> Result<ContainerScan> {
+        let processes =
+            map_in_parallel(self.spec.container.freezer.pids()?, |pid| Process::read(pid, self.namespace));
+        let container = processes.into_iter().collect::<Result<Container>>()?;
+        let resolver = Resolver::new(&self.spec);
+
+        let scanned = map_in_parallel(self.take_originals(&container), |(process, mut original)| {
+            (process.id, original.scan_frozen(process, &resolver), original)
+        });
+        let mut listings = Vec::new();
+        for (id, listing, original) in scanned {
+            self.originals.insert(id, original);
+            listings.push(listing.map(|listing| (id, listing)));
+        }
+        self.shared.find(&resolver);
+
+        Ok(ContainerScan { container, listings: listings.into_iter().collect::<Result<_>>()?, resolver })
+    }
+
+    /// Brings the copy up to the last scan, or as far as the sink allows.
+    pub(super) fn send(&mut self, sink: &mut dyn Sink) -> Result<()> {
+        self.send_processes(sink)?;
+        self.shared.send_pages(sink)
+    }
+
+    /// Brings the copy up to [`Self::scan_frozen`], completely.
+    #[instrument(level = "debug", skip_all)]
+    pub(super) fn send_frozen(&mut self, sink: &mut dyn Sink) -> Result<()> {
+        self.send_processes(sink)?;
+        self.shared.compare_frozen()?;
+        self.shared.send_pages(sink)?;
+
+        let is_complete = self.originals.keys().eq(self.mirrors.keys())
+            && self.originals.values().all(Original::is_sent)
+            && self.shared.unsent_bytes() == 0;
+        require(is_complete, io::Error::other("failed to read all of the frozen container's memory"))
+    }
+
+    /// Returns the size of the container's memory at the last scan.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.originals.values().map(|original| original.present.bytes()).sum::<u64>() + self.shared.bytes()
+    }
+
+    fn send_processes(&mut self, sink: &mut dyn Sink) -> Result<()> {
+        let order = self.send_exits(sink)?;
+        self.shared.send_layouts(sink)?;
+
+        // A parent gets its pages first, so that a new child shares those that they have in common.
+        for id in order {
+            let Some(original) = self.originals.get_mut(&id) else { continue };
+            let mut mirror = match self.mirrors.remove(&id) {
+                Some(mirror) => mirror,
+                None if sink.allowance() == 0 => break,
+                None => {
+                    let node = &original.layout.node;
+                    let template = Origin::of(id, node, &tree_of(&self.mirrors)).template(node);
+                    self.mirrors[&template].fork(original)
+                }
+            };
+            let sent = original.send(id, &mut mirror, sink);
+            self.mirrors.insert(id, mirror);
+            sent?;
+        }
+
+        let mappings = || self.mirrors.values().flat_map(|mirror| &mirror.layout.mappings);
+        self.shared
+            .send_removals(|inode| mappings().any(|one| one.backing == Backing::SharedMemory { inode }), sink)
+    }
+
+    /// Removes what the copy has too much, and returns the processes that it should have, in order.
+    fn send_exits(&mut self, sink: &mut dyn Sink) -> Result<Vec<Id>> {
+        let order =
+            tree::creation_order(&self.originals.iter().map(|(id, one)| (*id, &one.layout.node)).collect());
+        if order.is_empty() {
+            return Ok(order);
+        }
+
+        let have = tree_of(&self.mirrors);
+        let want: Tree<'_> = order.iter().map(|id| (*id, &self.originals[id].layout.node)).collect();
+        let exits = tree::plan_exits(&have, &want);
+
+        for (process, thread) in &exits {
+            if process == thread {
+                self.mirrors.remove(process);
+            } else if let Some(mirror) = self.mirrors.get_mut(process) {
+                mirror.layout.node.threads.remove(thread);
+            }
+        }
+        if !exits.is_empty() {
+            sink.update(&Update::Exits(exits))?;
+        }
+        Ok(order)
+    }
+
+    fn running_container(&self) -> Result<Container> {
+        let pids = self.spec.container.freezer.pids()?;
+        Ok(pids.into_iter().flat_map(|pid| Process::read(pid, self.namespace)).collect())
+    }
+
+    /// Pairs each process with what is known of it, and forgets the others.
+    fn take_originals<'a>(&mut self, container: &'a Container) -> Vec<(&'a Process, Original)> {
+        let mut known = std::mem::take(&mut self.originals);
+
+        let mut pairs = Vec::new();
+        for (id, process) in &container.0 {
+            let same = known.remove(id).filter(|original| original.pid() == process.pid);
+            pairs.push((process, same.unwrap_or_else(|| Original::new(process, self.spec.tracking))));
+        }
+        pairs
+    }
+}
+
+fn tree_of(mirrors: &BTreeMap<Id, Mirror>) -> Tree<'_> {
+    mirrors.iter().map(|(id, mirror)| (*id, &mirror.layout.node)).collect()
+}

@@ -1,0 +1,166 @@
+//! POSIX timers (timer_create(2)).
+//!
+//! A timer whose signal is pending gets its past deadline again. The target's kernel then queues the
+//! signal and counts the overruns, so it doesn't matter if the timer expires while it is read.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use checkpoint_process::kernel::KernelStruct;
+use rustix::time::ClockId;
+use serde::{Deserialize, Serialize};
+
+use super::{CLOCKS, Clocks, is_armed, itimerspec, now_ns};
+use crate::Id;
+use crate::container::{Process, words};
+use crate::error::{Error, Result, Unsupported, require};
+use crate::script::{Script, call};
+use crate::signals::can_wait;
+
+/// The kernel numbers timers in order, so each lower ID takes two calls.
+const ID_MAX: u32 = 4096;
+
+/// By ID.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PosixTimers(BTreeMap<u32, Timer>);
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Timer {
+    clock: i32,
+    signal: i32,
+    value: u64,
+    thread: Option<Id>,
+    interval: Duration,
+    expiry: Option<Expiry>,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+enum Expiry {
+    At(Duration),
+    /// For a relative timer of the wall clock, on which two nodes may disagree.
+    After(Duration),
+}
+
+impl PosixTimers {
+    pub(crate) fn read(process: &Process) -> Result<Self> {
+        let mut timers = BTreeMap::new();
+        for timer in process.shared.list("posix_timers", "k_itimer", "list")? {
+            let id = timer.get("it_id")?;
+            require(id <= ID_MAX, Unsupported::Timer)?;
+            timers.insert(id, Timer::read(&timer, process)?);
+        }
+        Ok(Self(timers))
+    }
+
+    pub(crate) fn restore(&self, script: &mut Script) -> Result<()> {
+        let Some(&last) = self.0.keys().last() else { return Ok(()) };
+        require(last <= ID_MAX, Error::Invalid("timer"))?;
+
+        for id in 0..=last {
+            require(!script.is_truncated(), Unsupported::Size)?;
+            if let Some(timer) = self.0.get(&id) {
+                timer.create(id, script)?;
+            } else {
+                call!(script, timer_create(libc::CLOCK_MONOTONIC, 0, [0_u32]));
+                call!(script, timer_delete(id));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Timer {
+    fn read(timer: &KernelStruct, process: &Process) -> Result<Self> {
+        let clock = timer.get::<u32>("it_clock")?.cast_signed();
+        let notification: i32 = timer.get("it_sigev_notify")?;
+        let queued = signal_of(timer)?;
+        let signal = queued.get("info.si_signo")?;
+        require(
+            CLOCKS.contains(&clock) && notification != libc::SIGEV_NONE && can_wait(signal),
+            Unsupported::Timer,
+        )?;
+
+        let mut thread = None;
+        if notification & libc::SIGEV_THREAD_ID != 0 {
+            let recipient = timer.bytes("it_pid")?;
+            let found = process
+                .threads
+                .iter()
+                .find(|one| one.task.bytes("thread_pid").is_ok_and(|pid| pid == recipient));
+            thread = Some(found.ok_or(Unsupported::Timer)?.id);
+        }
+
+        Ok(Self {
+            clock,
+            signal,
+            value: words(queued.bytes("info")?)[3],
+            thread,
+            interval: Duration::from_nanos(timer.get("it_interval")?),
+            expiry: Expiry::read(timer, clock, process.pid)?,
+        })
+    }
+
+    fn create(&self, id: u32, script: &mut Script) -> Result<()> {
+        require(CLOCKS.contains(&self.clock) && can_wait(self.signal), Error::Invalid("timer"))?;
+
+        let notification = if self.thread.is_some() { libc::SIGEV_THREAD_ID } else { libc::SIGEV_SIGNAL };
+        let mut sigevent = self.value.to_ne_bytes().to_vec();
+        sigevent.extend(
+            [self.signal, notification, self.thread.unwrap_or(0).cast_signed()]
+                .map(i32::to_ne_bytes)
+                .concat(),
+        );
+        sigevent.resize(size_of::<libc::sigevent>(), 0);
+        call!(script, timer_create(self.clock, &sigevent[..], [0_u32]));
+
+        let (flags, value) = match self.expiry {
+            Some(Expiry::At(time)) => (libc::TIMER_ABSTIME, time),
+            Some(Expiry::After(time)) => (0, time),
+            None => (0, Duration::ZERO),
+        };
+        call!(script, timer_settime(id, flags, itimerspec(self.interval, value), 0));
+        Ok(())
+    }
+}
+
+impl Expiry {
+    fn read(timer: &KernelStruct, clock: i32, pid: i32) -> Result<Option<Self>> {
+        let base = timer.follow("it.real.timer.base", "hrtimer_clock_base")?;
+        let base_clock = base.get("clockid")?;
+        let host = Clocks::of_host()?;
+        let offsets = Clocks::offsets_of(pid)?;
+        let (now_ns, offset_ns) = match base_clock {
+            libc::CLOCK_MONOTONIC => (host.monotonic_ns, offsets.monotonic_ns),
+            libc::CLOCK_BOOTTIME => (host.boot_ns, offsets.boot_ns),
+            _ => (now_ns(ClockId::Realtime), 0),
+        };
+        let deadline_ns = timer.get::<u64>("it.real.timer._softexpires")?.cast_signed();
+
+        // A timer is armed, then running, then queued. These are read in the same order.
+        let is_running = base.get::<u64>("running")? == timer.address_of("it.real.timer")?;
+        let signal = signal_of(timer)?;
+        // Since Linux 6.13, setting a timer only marks its queued signal as stale.
+        let is_stale =
+            timer.has("it_signal_seq") && timer.bytes("it_signal_seq")? != timer.bytes("it_sigqueue_seq")?;
+        let is_queued = !is_stale && signal.get::<u64>("list.next")? != signal.address_of("list")?;
+        let is_due = deadline_ns <= now_ns && (is_running || is_queued || timer.is_set("it_interval")?);
+        if !is_due && !is_armed(timer, "it.real.timer")? {
+            return Ok(None);
+        }
+
+        // Zero would disarm the timer.
+        let duration = |ns: i64| Duration::from_nanos(ns.max(1).unsigned_abs());
+        Ok(Some(if base_clock == clock {
+            Self::At(duration(deadline_ns.saturating_add(offset_ns)))
+        } else {
+            Self::After(duration(deadline_ns.saturating_sub(now_ns)))
+        }))
+    }
+}
+
+/// Before Linux 6.13, a timer only points to its signal.
+fn signal_of(timer: &KernelStruct) -> io::Result<KernelStruct> {
+    let address = if timer.has("sigq.list") { timer.address_of("sigq")? } else { timer.get("sigq")? };
+    KernelStruct::read("sigqueue", address)
+}

@@ -1,0 +1,132 @@
+//! Small files without a name: deleted files, and memfds that aren't mapped. Their contents are part of
+//! the state. The copy's init creates them, and holds them like shared memory.
+
+use std::ffi::CString;
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+
+use checkpoint_process::checksums::for_each_extent;
+use rustix::fs::{StatVfsMountFlags, statvfs};
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+use crate::Inode;
+use crate::container::SourceSpec;
+use crate::credentials::Owner;
+use crate::error::{Error, Result, Unsupported, require};
+use crate::paths::{NamedFile, Root, UnnamedFile};
+use crate::script::{SCRATCH_FD, Script, call};
+
+/// A larger file would make the freeze longer than CRIU's, with which it is pre-copied.
+const BYTES_MAX: u64 = 8 << 20;
+
+/// Two `struct timespec`s, for the last access and modification.
+type Times = [i64; 4];
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SmallFile {
+    pub(crate) inode: Inode,
+    name: CString,
+    /// `None` for a memfd.
+    directory: Option<(NamedFile, Times)>,
+    owner: Owner,
+    times: Times,
+    size_bytes: u64,
+    extents: Vec<(u64, ByteBuf)>,
+}
+
+/// Fails if the file is large, or the container couldn't create another like it.
+pub(crate) fn check(file: &UnnamedFile, spec: &SourceSpec) -> Result<()> {
+    let bytes = file.metadata.blocks() * 512;
+    require(bytes <= BYTES_MAX, Unsupported::Size)?;
+    let Some(directory) = &file.directory else { return Ok(()) };
+
+    Owner::of(&Root::of(spec.container.init)?.metadata(directory)?, spec)?;
+    let mount = statvfs(&file.link)?;
+    let has_room = mount.f_bavail.saturating_mul(mount.f_frsize) > bytes;
+    require(has_room && !mount.f_flag.contains(StatVfsMountFlags::RDONLY), file.unsupported())
+}
+
+impl SmallFile {
+    pub(crate) fn read(original: &UnnamedFile, spec: &SourceSpec) -> Result<Self> {
+        check(original, spec)?;
+        let file = original.open()?;
+        let metadata = file.metadata()?;
+        require(rustix::fs::flistxattr(&file, &mut [0_u8; 0]).unwrap_or(0) == 0, original.unsupported())?;
+
+        let mut extents = Vec::new();
+        let mut total_bytes = 0;
+        for_each_extent(&file, 0..metadata.len(), |extent| {
+            // Not every file system reports holes.
+            total_bytes += extent.end - extent.start;
+            if total_bytes > BYTES_MAX {
+                return Err(io::ErrorKind::FileTooLarge.into());
+            }
+            let mut bytes = vec![0; extent.clone().count()];
+            file.read_exact_at(&mut bytes, extent.start)?;
+            extents.push((extent.start, bytes.into()));
+            Ok(())
+        })?;
+
+        let mut name = original.name.clone();
+        let mut directory = None;
+        if let Some(path) = &original.directory {
+            let root = Root::of(spec.container.init)?;
+            if root.metadata(&original.path()).is_ok() {
+                name = CString::new(format!(".dray-deleted-{}", metadata.ino())).map_err(io::Error::from)?;
+            }
+            let times = times_of(&root.metadata(path)?);
+            let path = CString::new(path.as_os_str().as_bytes()).map_err(io::Error::from)?;
+            directory = Some((NamedFile { path, inode: None, is_in_image: false }, times));
+        }
+
+        let owner = Owner::of(&metadata, spec)?;
+        Ok(Self {
+            inode: original.inode(),
+            name,
+            directory,
+            owner,
+            times: times_of(&metadata),
+            size_bytes: metadata.len(),
+            extents,
+        })
+    }
+
+    /// Creates the file as `fd`. If it `is_linkable`, linkat(2) can give it a name.
+    pub(crate) fn create(&self, fd: i32, is_linkable: bool, script: &mut Script) -> Result<()> {
+        if let Some((directory, times)) = &self.directory {
+            require(!self.name.as_bytes().contains(&b'/'), Error::Invalid("file name"))?;
+            directory.open(libc::O_DIRECTORY, SCRATCH_FD, script)?;
+            script.keep_scratch_as(fd);
+
+            if is_linkable {
+                call!(script, openat(fd, c".", libc::O_TMPFILE | libc::O_RDWR, 0o600)).returning(SCRATCH_FD);
+            } else {
+                let flags = libc::O_CREAT | libc::O_EXCL | libc::O_RDWR;
+                call!(script, openat(fd, &*self.name, flags, 0o600)).returning(SCRATCH_FD);
+                call!(script, unlinkat(fd, &*self.name, 0));
+                set_times(fd, *times, script);
+            }
+        } else {
+            call!(script, memfd_create(&*self.name, libc::MFD_ALLOW_SEALING)).returning(SCRATCH_FD);
+        }
+        script.keep_scratch_as(fd);
+
+        call!(script, ftruncate(fd, self.size_bytes));
+        for (offset, bytes) in &self.extents {
+            script.write_at(fd, *offset, bytes);
+        }
+        self.owner.restore(fd, script);
+        set_times(fd, self.times, script);
+        Ok(())
+    }
+}
+
+fn times_of(file: &std::fs::Metadata) -> Times {
+    [file.atime(), file.atime_nsec(), file.mtime(), file.mtime_nsec()]
+}
+
+fn set_times(fd: i32, times: Times, script: &mut Script) {
+    call!(script, utimensat(fd, 0, times.map(i64::cast_unsigned), 0));
+}

@@ -1,0 +1,194 @@
+//! The vDSO (vdso(7)), whose functions a process has looked up once and for all.
+//!
+//! On the same kernel, the target moves its vDSO to the original's address. Another kernel's has its
+//! functions elsewhere. So that one goes to an unused address, and a *proxy* takes the original's
+//! place: the old image as ordinary memory, in which each function jumps to the new one. A later
+//! migration changes those jumps, so proxies don't pile up.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
+
+use checkpoint_fixups::vdso::handler_returns;
+use checkpoint_process::kernel::KernelThread;
+use checkpoint_process::ranges::Span;
+use dray_linux::process::open_memory;
+use elf::ElfBytes;
+use elf::endian::LittleEndian;
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+use crate::error::{Error, Result, Unsupported, require};
+use crate::mappings::{self, Listing};
+use crate::process::auxiliary_vector;
+use crate::script::{Script, Step, call};
+use crate::x86_64::{GETRANDOM_CODE, jump_target, jump_to};
+
+/// A vDSO has two pages today.
+const IMAGE_BYTES_MAX: u64 = 64 << 10;
+/// Ends a search through proxies that a task has made into a cycle.
+const PROXIES_MAX: usize = 64;
+/// Far from where the kernel puts programs, libraries and stacks.
+const UNUSED_ADDRESSES: u64 = 0x6000_0000_0000;
+
+/// What a process takes for its vDSO.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Proxy {
+    address: u64,
+    image: ByteBuf,
+    /// Whether an earlier migration has created it.
+    exists: bool,
+}
+
+/// The target's own vDSO, at an address that the task doesn't use.
+#[derive(Debug)]
+pub(crate) struct Replacement {
+    pub(crate) spans: Vec<Span>,
+    /// Addresses by name.
+    functions: BTreeMap<String, u64>,
+}
+
+/// Returns this kernel's vDSO.
+///
+/// # Errors
+/// Fails if the kernel's structs can't be read.
+pub fn vdso_image() -> io::Result<Vec<u8>> {
+    let pid = std::process::id().cast_signed();
+    read_memory(pid, KernelThread::get(pid)?.vdso()?)
+}
+
+impl Proxy {
+    /// Fails if a thread would resume in the middle of a function. `positions` are where they stand.
+    pub(crate) fn read(
+        pid: i32,
+        listing: &Listing,
+        mut positions: impl Iterator<Item = u64>,
+    ) -> Result<Self> {
+        let leader = KernelThread::get(pid)?;
+        let real = leader.vdso()?;
+        let entries = auxiliary_vector(&leader.read()?.follow("mm", "mm_struct")?)?;
+        let [_, address] =
+            *entries.iter().find(|[key, _]| *key == libc::AT_SYSINFO_EHDR).ok_or(Unsupported::Vdso)?;
+
+        let exists = address != real.start;
+
+        // CRIU adds a proxy for each new kernel, so several may lead up to the real vDSO.
+        let mut chain = Vec::new();
+        let mut next = address;
+        while !real.contains(&next) {
+            let mapping = listing.early.iter().find(|one| (one.span.start..one.span.end).contains(&next));
+            let Span { start, end } = mapping.ok_or(Unsupported::Vdso)?.span;
+            require(end - start <= IMAGE_BYTES_MAX && chain.len() < PROXIES_MAX, Unsupported::Vdso)?;
+
+            let image = read_memory(pid, start..end)?;
+            next = functions(&image)?
+                .get("clock_gettime")
+                .and_then(|offset| jump_target(&image[*offset..]))
+                .ok_or(Unsupported::Vdso)?;
+            chain.push(start..end);
+        }
+        chain.push(real);
+
+        let is_inside = positions.any(|position| chain.iter().any(|range| range.contains(&position)));
+        require(
+            chain[0].start == address && !is_inside && handler_returns(&[pid])?.is_empty(),
+            Unsupported::Vdso,
+        )?;
+        Ok(Self { address, image: read_memory(pid, chain.swap_remove(0))?.into(), exists })
+    }
+
+    pub(crate) fn restore(&self, replacement: &Replacement, script: &mut Script) -> Result<()> {
+        let Self { address, .. } = *self;
+        let bytes = self.image.len() as u64;
+        require(bytes <= IMAGE_BYTES_MAX, Error::Invalid("vDSO"))?;
+        mappings::validate([Span { start: address, end: address.saturating_add(bytes) }])?;
+
+        if !self.exists {
+            let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE;
+            call!(script, mmap(address, bytes, libc::PROT_READ | libc::PROT_EXEC, kind, -1, 0))
+                .returning(address);
+        }
+        script.push(Step::Write { address, bytes: replacement.redirect(&self.image)? });
+        Ok(())
+    }
+}
+
+impl Replacement {
+    /// `spans` are the vDSO and its data in the blank `init`.
+    pub(crate) fn new(init: i32, spans: &[Span]) -> Result<Self> {
+        // CRIU turns an earlier replacement into a proxy, so each has another address.
+        let address = UNUSED_ADDRESSES + (u64::from(init.unsigned_abs()) << 20);
+        let first = spans.first().ok_or(Unsupported::AddressSpace)?.start;
+        let moved = |old: u64| old - first + address;
+
+        let code = moved(KernelThread::get(init)?.vdso()?.start);
+        let offsets = functions(&vdso_image()?)?;
+        Ok(Self {
+            spans: spans.iter().map(|span| Span { start: moved(span.start), end: moved(span.end) }).collect(),
+            functions: offsets.into_iter().map(|(name, offset)| (name, code + offset as u64)).collect(),
+        })
+    }
+
+    fn redirect(&self, image: &[u8]) -> Result<Vec<u8>> {
+        let by_offset: BTreeMap<_, _> =
+            functions(image)?.into_iter().map(|(name, offset)| (offset, name)).collect();
+
+        let mut patched = image.to_vec();
+        let mut next_function = image.len();
+        for (offset, name) in by_offset.into_iter().rev() {
+            let code = match self.functions.get(&name) {
+                Some(address) => jump_to(*address),
+                None if name == "getrandom" => GETRANDOM_CODE.to_vec(),
+                // Those for futexes and SGX read no data of the kernel.
+                None => continue,
+            };
+            require(offset + code.len() <= next_function, Unsupported::Vdso)?;
+            patched[offset..][..code.len()].copy_from_slice(&code);
+            next_function = offset;
+        }
+        Ok(patched)
+    }
+}
+
+/// Returns the offsets of an image's functions, by their names without `__vdso_`.
+fn functions(image: &[u8]) -> Result<BTreeMap<String, usize>> {
+    let tables = ElfBytes::<LittleEndian>::minimal_parse(image).and_then(|file| file.dynamic_symbol_table());
+    let Ok(Some((symbols, names))) = tables else { return Err(Unsupported::Vdso.into()) };
+
+    let mut offsets = BTreeMap::new();
+    for symbol in symbols {
+        if let Ok(name) = names.get(symbol.st_name as usize)
+            && let Some(name) = name.strip_prefix("__vdso_")
+        {
+            let offset = usize::try_from(symbol.st_value).ok().filter(|offset| *offset < image.len());
+            offsets.insert(name.to_owned(), offset.ok_or(Unsupported::Vdso)?);
+        }
+    }
+    Ok(offsets)
+}
+
+fn read_memory(pid: i32, addresses: Range<u64>) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; addresses.clone().count()];
+    open_memory(pid)?.read_exact_at(&mut bytes, addresses.start)?;
+    Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_functions_that_the_target_has_are_redirected() {
+        let image = vdso_image().unwrap();
+        let offsets = functions(&image).unwrap();
+        let replacement = Replacement { spans: Vec::new(), functions: [("time".to_owned(), 0x1234)].into() };
+
+        let patched = replacement.redirect(&image).unwrap();
+
+        assert!(patched[offsets["time"]..].starts_with(&jump_to(0x1234)));
+        assert!(patched[offsets["getcpu"]..].starts_with(&image[offsets["getcpu"]..][..12]));
+        assert_eq!(functions(&patched).unwrap(), offsets);
+        assert!(replacement.redirect(&image[..100]).is_err());
+    }
+}
