@@ -79,7 +79,7 @@ pub(crate) struct Zombie {
 }
 
 impl Settings {
-    pub(crate) fn read(process: &Process, resolver: &Resolver, host: Clocks) -> Result<Self> {
+    pub(crate) fn read(process: &Process, resolver: &Resolver) -> Result<Self> {
         /// `SIGNAL_STOP_STOPPED` and `SIGNAL_GROUP_EXIT`.
         const STOPPED_OR_EXITING: u32 = 0b101;
 
@@ -103,7 +103,7 @@ impl Settings {
             oom_score_adjustment: shared.get::<u16>("oom_score_adj")?.cast_signed(),
             is_subreaper: shared.is_set("is_child_subreaper")?,
             handlers: Handlers::read(process)?,
-            timer: IntervalTimer::read(shared, host)?,
+            timer: IntervalTimer::read(process)?,
             posix_timers: PosixTimers::read(process)?,
             pending: Pending::read(&process.task().follow("signal", "signal_struct")?, "shared_pending")?,
         })
@@ -126,7 +126,7 @@ impl Settings {
     }
 
     /// The second part, after which no file can be opened. No limit exceeds those that the process `has`.
-    pub(crate) fn restore_after_files(&self, has: &Limits, script: &mut Script) -> Result<()> {
+    pub(crate) fn restore_after_files(&self, has: &Limits, now: Clocks, script: &mut Script) -> Result<()> {
         if &*self.root.path != c"/" {
             call!(script, chroot(&*self.root.path));
         }
@@ -139,7 +139,7 @@ impl Settings {
         self.pending.restore(script.thread(), None, script)?;
         self.posix_timers.restore(script)?;
         if let Some(timer) = &self.timer {
-            timer.restore(script);
+            timer.restore(now, script);
         }
 
         for (resource, (wanted, has)) in self.limits.iter().zip(has).enumerate() {

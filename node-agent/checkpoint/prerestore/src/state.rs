@@ -102,6 +102,7 @@ impl State {
         tree: &Tree<'_>,
         shared: &SharedFds,
         baseline: &Baseline,
+        now: Clocks,
     ) -> Result<[Script; 2]> {
         self.ensure_covers(tree)?;
 
@@ -115,7 +116,7 @@ impl State {
         let mut second = self.files.restore(&held, &mut first)?;
         second.push(Step::Barrier);
         for (&id, process) in &self.processes {
-            process.finish(id, baseline, &mut second)?;
+            process.finish(id, baseline, now, &mut second)?;
         }
         second.push(Step::Barrier);
         for (thread, registers) in self.processes.values().flat_map(|process| &process.threads) {
@@ -197,9 +198,9 @@ impl State {
 }
 
 impl ProcessState {
-    fn finish(&self, id: Id, baseline: &Baseline, script: &mut Script) -> Result<()> {
+    fn finish(&self, id: Id, baseline: &Baseline, now: Clocks, script: &mut Script) -> Result<()> {
         script.switch_to(id);
-        self.settings.restore_after_files(&baseline.limits, script)?;
+        self.settings.restore_after_files(&baseline.limits, now, script)?;
 
         self.filters.restore_shared(script);
 

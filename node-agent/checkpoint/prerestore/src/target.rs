@@ -112,7 +112,7 @@ impl Target {
         let mut unfinished = Vec::new();
         for (mut copy, state) in self.containers.into_values().zip(states.values()) {
             copy.check(state)?;
-            let [first, second] = copy.model.plan_completion(state)?;
+            let [first, second] = copy.model.plan_completion(state, Clocks::of(copy.blank.pid)?)?;
             copy.tracer.run(&first)?;
             unfinished.push((copy, second, state.clocks));
         }

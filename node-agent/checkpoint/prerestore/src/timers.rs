@@ -13,6 +13,7 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::posix::PosixTimers;
+use crate::container::Process;
 use crate::error::{Result, Unsupported, require};
 use crate::script::{SCRATCH_FD, Script, call};
 
@@ -27,10 +28,11 @@ pub struct Clocks {
     pub(crate) boot_ns: i64,
 }
 
-/// An armed `ITIMER_REAL`. It doesn't advance between its reading and its restore.
+/// An armed `ITIMER_REAL`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct IntervalTimer {
-    left: Duration,
+    /// On the container's monotonic clock.
+    deadline: Duration,
     interval: Duration,
 }
 
@@ -95,25 +97,27 @@ impl Clocks {
 }
 
 impl IntervalTimer {
-    /// Reads a `signal_struct`. The pending signals must be read later, or an expiry could be missed.
-    pub(crate) fn read(shared: &KernelStruct, host: Clocks) -> Result<Option<Self>> {
+    /// The pending signals must be read later, or an expiry could be missed.
+    pub(crate) fn read(Process { pid, shared, .. }: &Process) -> Result<Option<Self>> {
         require(shared.bytes("it")?.iter().all(|byte| *byte == 0), Unsupported::Timer)?;
 
         let interval = Duration::from_nanos(shared.get("it_real_incr")?);
-        if !is_armed(shared, "real_timer")? {
+        let deadline = if is_armed(shared, "real_timer")? {
+            let on_host: u64 = shared.get("real_timer._softexpires")?;
+            Duration::from_nanos(on_host.saturating_add_signed(Clocks::offsets_of(*pid)?.monotonic_ns))
+        } else if interval.is_zero() {
+            return Ok(None);
+        } else {
             // A periodic timer rests while its signal is pending.
-            return Ok((!interval.is_zero()).then_some(Self { left: interval, interval }));
-        }
-
-        let deadline = Duration::from_nanos(shared.get("real_timer._softexpires")?);
-        Ok(Some(Self {
-            left: deadline.saturating_sub(host.monotonic()) + Duration::from_micros(1),
-            interval,
-        }))
+            Clocks::of(*pid)?.monotonic() + interval
+        };
+        Ok(Some(Self { deadline, interval }))
     }
 
-    pub(crate) fn restore(&self, script: &mut Script) {
-        let Self { left, interval } = self;
+    pub(crate) fn restore(&self, now: Clocks, script: &mut Script) {
+        let Self { deadline, interval } = self;
+        // Zero would disarm the timer.
+        let left = deadline.saturating_sub(now.monotonic()).saturating_add(Duration::from_micros(1));
         let itimerval = [
             interval.as_secs(),
             interval.subsec_micros().into(),

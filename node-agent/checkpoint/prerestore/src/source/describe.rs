@@ -45,7 +45,6 @@ pub(super) fn check(container: &Container, spec: &Arc<SourceSpec>) -> Result<()>
     require(is_ordinary, Unsupported::Sandbox)?;
 
     let resolver = Resolver::new(spec);
-    let host = Clocks::of_host()?;
     for process in container.0.values() {
         // An `exec` command ends before the freeze.
         require(process.parent != 0 || process.id == INIT, Unsupported::Unsettled)?;
@@ -53,7 +52,7 @@ pub(super) fn check(container: &Container, spec: &Arc<SourceSpec>) -> Result<()>
             AioContext::read(process, ring)?;
         }
         Filters::read(process, &resolver)?;
-        Settings::read(process, &resolver, host)?;
+        Settings::read(process, &resolver)?;
         ThreadState::read(&process.threads[0], process, spec)?;
     }
     groups(container, &zombies(container, PidNamespace::of(spec.container.init)?)?)?;
@@ -153,7 +152,7 @@ impl Describer {
                 if self.replaces_vdso { Some(Proxy::read(process.pid, listing, positions)?) } else { None };
 
             let state = ProcessState {
-                settings: resolver.budget.charge(Settings::read(process, resolver, host)?)?,
+                settings: resolver.budget.charge(Settings::read(process, resolver)?)?,
                 memory: resolver.budget.charge(memory)?,
                 aio: aio.collect::<Result<_>>()?,
                 vdso: resolver.budget.charge(vdso)?,

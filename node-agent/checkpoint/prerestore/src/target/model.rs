@@ -10,6 +10,7 @@ use crate::mappings::{self, AddressSpace};
 use crate::script::{SCRATCH_FD, Script, call};
 use crate::shared_memory::{SharedMemory, next_fd};
 use crate::state::{Baseline, State};
+use crate::timers::Clocks;
 use crate::tree::{self, Node, Origin, Tree};
 use crate::update::{ProcessLayout, Update};
 use crate::{INIT, Id};
@@ -57,8 +58,8 @@ impl Model {
         Ok(script)
     }
 
-    pub(super) fn plan_completion(&self, state: &State) -> Result<[Script; 2]> {
-        state.plan(&self.tree(), &self.shared.fds, &self.baseline)
+    pub(super) fn plan_completion(&self, state: &State, now: Clocks) -> Result<[Script; 2]> {
+        state.plan(&self.tree(), &self.shared.fds, &self.baseline, now)
     }
 
     fn tree(&self) -> Tree<'_> {
