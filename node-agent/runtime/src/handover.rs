@@ -17,6 +17,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use container_checkpoint::pages::MemfdOrigin;
 use container_checkpoint::verify::bound_sockets;
@@ -25,6 +26,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::bundle::Bundle;
 use crate::overlay::as_owner;
+
+/// How long a killed original is awaited. After that, its copy keeps trying to take the locks.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The handover of a frozen container, as its permit records it. Each step can be repeated after a crash.
 #[derive(Debug, Serialize, Deserialize)]
@@ -104,6 +109,11 @@ impl Handover {
     /// Kills the original after the commit, which releases its locks, and ends the handover.
     pub fn release_locks(&self) -> io::Result<()> {
         self.bundle.cgroup.kill_all().map_err(io::Error::other)?;
+
+        let deadline = Instant::now() + EXIT_TIMEOUT;
+        while !self.bundle.cgroup.pids().map_err(io::Error::other)?.is_empty() && Instant::now() < deadline {
+            std::thread::sleep(EXIT_POLL_INTERVAL);
+        }
         fs::remove_file(self.own_permit())
     }
 
