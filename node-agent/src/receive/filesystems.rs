@@ -90,6 +90,17 @@ pub(super) fn find_taken_device(machine: &Machine, identity: &FileIdentity) -> R
     Ok(taken.map(|minor| Renumbering::Taken { major: 0, minor }))
 }
 
+/// Keeps the source from taking back the mounts that it has handed over, while `work` changes them.
+pub(super) fn with_permits(permits: &[PathBuf], work: impl FnOnce() -> Result<()>) -> Result<()> {
+    let locks: io::Result<Vec<_>> = permits.iter().map(|permit| Handover::lock(permit)).collect();
+    let locks = locks.context("the source has taken its files back")?;
+
+    work()?;
+
+    // Closing isn't enough while a child process, between fork and exec, has the descriptors too.
+    Ok(locks.iter().try_for_each(File::unlock)?)
+}
+
 impl IncomingFilesystems {
     /// Creates the empty file systems. With a `renumbering`, they get the device numbers of a new task.
     /// Otherwise a number that has been taken at the last moment shows in [`Self::renumbering`].
@@ -193,9 +204,10 @@ impl IncomingFilesystems {
         machine: &Machine,
         memory: &BTreeMap<u32, SealedStore>,
     ) -> Result<()> {
-        let locks: io::Result<Vec<_>> = self.permits.iter().map(|permit| Handover::lock(permit)).collect();
-        let locks = locks.context("the source has taken its files back")?;
+        with_permits(&self.permits, || self.complete_locked_roots(machine, memory))
+    }
 
+    fn complete_locked_roots(&self, machine: &Machine, memory: &BTreeMap<u32, SealedStore>) -> Result<()> {
         for (member, bundle) in &self.containers {
             for memfd in memory.get(&member.number).into_iter().flat_map(|store| &store.memfds) {
                 let MemfdKind::Deleted { mount } = &memfd.origin.kind else { continue };
@@ -215,8 +227,7 @@ impl IncomingFilesystems {
             machine.runtime.complete_filesystems(bundle)?;
         }
 
-        // Closing isn't enough while a child process, between fork and exec, has the descriptors too.
-        Ok(locks.iter().try_for_each(File::unlock)?)
+        Ok(())
     }
 
     /// Syncs the received volumes to disk and mounts them. Data that the task fsynced on the source must

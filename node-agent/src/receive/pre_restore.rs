@@ -6,7 +6,6 @@
 mod pinned;
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 
@@ -15,7 +14,7 @@ use checkpoint_prerestore::{BlankInit, ContainerNumber, Target, TaskState, UPDAT
 use container_checkpoint::locks::HeldLock;
 use container_checkpoint::verify;
 use container_network::OutgoingBuffer;
-use container_runtime::{Bundle, Handover, security_context};
+use container_runtime::{Bundle, security_context};
 use dray_linux::process::on_own_thread;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
@@ -27,6 +26,7 @@ use tokio::task::JoinHandle;
 
 use self::pinned::PinnedPaths;
 use super::MigrationTarget;
+use super::filesystems::with_permits;
 use super::requirements::check_grown_memory;
 use crate::instance::{InstanceContainer, dump_dir, live};
 use crate::lifecycle::{connect, init_of};
@@ -304,10 +304,7 @@ impl Builder {
 
         let shares_files = !permits.is_empty();
         let mut deferred_locks = if shares_files { state.take_locks() } else { BTreeMap::new() };
-        let locked: io::Result<Vec<_>> = permits.iter().map(|permit| Handover::lock(permit)).collect();
-        let locked = locked.context("the source has taken its files back")?;
-        copy.complete(&state)?;
-        locked.iter().try_for_each(File::unlock)?;
+        with_permits(permits, || Ok(copy.complete(&state)?))?;
 
         // The main container goes last: once it is held, a restarted agent takes the task for restored.
         for (number, Container { member, bundle, .. }) in containers.iter().rev() {
