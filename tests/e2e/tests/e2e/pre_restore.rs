@@ -154,11 +154,10 @@ fn criu_takes_over_at_any_point() -> Result<()> {
         expect_phase(&cluster.wait_for_migration(&cluster.migrate_with(TASK, &home, &AUTO)?)?, "aborted")?;
         drop(failing);
         expect_criu(cluster, &cluster.migrate_with(TASK, &home, &AUTO)?, "aborted")?;
-        let (home, away) = (away, home);
 
         // Only the freeze finds what isn't supported.
-        let pause = cluster.failpoint(&away, FaultPoint::SourceConverged, FaultAction::Pause)?;
-        let name = cluster.migrate_with(TASK, &home, &AUTO)?;
+        let pause = cluster.failpoint(&home, FaultPoint::SourceConverged, FaultAction::Pause)?;
+        let name = cluster.migrate_with(TASK, &away, &AUTO)?;
         pause.wait_reached()?;
         resume(cluster)?;
         wait_for_step(cluster, "unsupported")?;
@@ -166,7 +165,7 @@ fn criu_takes_over_at_any_point() -> Result<()> {
         expect_criu(cluster, &name, "/proc/uptime")?;
 
         // It is known from the start.
-        expect_criu(cluster, &cluster.migrate_with(TASK, &away, &AUTO)?, "/proc/uptime")?;
+        expect_criu(cluster, &cluster.migrate_with(TASK, &home, &AUTO)?, "/proc/uptime")?;
         let plan = dry_run(cluster, "prerestore")?;
         ensure!(plan.contains("cannot be migrated") && plan.contains("/proc/uptime"), "{plan}");
         Ok(())
