@@ -107,6 +107,22 @@ pub(crate) fn inside<T: Send>(
     })
 }
 
+/// Runs `work` on a new thread outside of all simulated machines: in the host's mount namespace `mounts`, and in the
+/// network namespace of the switch.
+pub(crate) fn outside<T: Send>(
+    layout: &Layout,
+    mounts: &File,
+    work: impl FnOnce() -> Result<T> + Send,
+) -> Result<T> {
+    on_thread(|| {
+        join_mounts(mounts).context("failed to enter the host's mount namespace")?;
+        let network = File::open(layout.fabric()).context("the cluster is stopped")?;
+        setns(&network, CloneFlags::CLONE_NEWNET)
+            .context("failed to enter the switch's network namespace")?;
+        work()
+    })
+}
+
 /// Thaws the volume file systems under `dir` in the mount namespace that is bind-mounted at `pin`. A killed
 /// node agent may have left a volume frozen, and the kernel would then never release its loop device.
 pub(crate) fn thaw_volumes(pin: &Path, dir: &Path) -> Result<()> {

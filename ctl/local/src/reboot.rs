@@ -1,15 +1,15 @@
 //! Simulates the reboot of a node. All its processes, mounts and network state end, and only its data directory stays.
 
 use crate::binaries::Binaries;
-use crate::layout::{Member, Role};
+use crate::layout::{Layout, Member, Role};
 use crate::process::{self, Process};
 use crate::state::{self, ClusterRecord};
-use crate::{down, external, up};
+use crate::{down, external, namespaces, up};
 use anyhow::{Context as _, Result, ensure};
 use container_network::{NetNs, VirtualSwitch};
 use std::ffi::OsStr;
+use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
 
 /// Reboots a node. If this process runs on that node, starts another one outside of it, and returns at once.
 pub(crate) async fn reboot(record: &ClusterRecord, node: Member, binaries: &Binaries) -> Result<()> {
@@ -18,28 +18,12 @@ pub(crate) async fn reboot(record: &ClusterRecord, node: Member, binaries: &Bina
         node.role == Role::Node,
         "only a node can be rebooted; use `local kill` and `local start` for {node}"
     );
-    let scheduler = (1..=layout.schedulers).find_map(|number| Process::of(layout, Member::scheduler(number)));
-    let mounts =
-        |pid: &str| std::fs::metadata(format!("/proc/{pid}/ns/mnt")).map(|namespace| namespace.ino());
-    if let Some(host) = scheduler
-        .map(|scheduler| scheduler.pid.to_string())
-        .filter(|host| mounts(host).ok() != mounts("self").ok())
+    if let Some(host) = host_mounts(layout)
+        && host.metadata()?.ino() != fs::metadata("/proc/self/ns/mnt")?.ino()
     {
-        // A scheduler has the mount namespace of the user who has created the cluster.
-        let name = node.to_string();
-        let net = format!("--net=/proc/{host}/root{}", layout.fabric().display());
-        let enter = ["nsenter", "--mount", &net, "--target", &host].map(OsStr::new);
-        let again = [
-            binaries.clusterctl.as_os_str(),
-            "local".as_ref(),
-            "--dir".as_ref(),
-            layout.dir.as_ref(),
-            "reboot".as_ref(),
-            name.as_ref(),
-        ];
-        return process::start(Path::new("/usr/bin/env"), &[&enter[..], &again].concat(), &layout.log(node))
-            .map(drop);
+        return start_on_host(layout, &host, node, binaries);
     }
+
     let _held = state::lock(&layout.dir)?;
     let fabric = NetNs::open(&layout.fabric()).context("the cluster is stopped")?;
     // A machine that loses power sends no further packet.
@@ -52,5 +36,24 @@ pub(crate) async fn reboot(record: &ClusterRecord, node: Member, binaries: &Bina
     for member in layout.members_on(node) {
         up::start_member(layout, member, binaries)?;
     }
+    Ok(())
+}
+
+/// Opens the mount namespace of the user who has created the cluster, which is also the schedulers'. It stays
+/// usable if the scheduler exits.
+fn host_mounts(layout: &Layout) -> Option<File> {
+    (1..=layout.schedulers)
+        .filter_map(|number| Process::of(layout, Member::scheduler(number)))
+        .find_map(|scheduler| File::open(format!("/proc/{}/ns/mnt", scheduler.pid)).ok())
+}
+
+/// Starts `clusterctl local reboot` where the end of the node doesn't end it.
+fn start_on_host(layout: &Layout, mounts: &File, node: Member, binaries: &Binaries) -> Result<()> {
+    let name = node.to_string();
+    let arguments: [&OsStr; 5] =
+        ["local".as_ref(), "--dir".as_ref(), layout.dir.as_ref(), "reboot".as_ref(), name.as_ref()];
+    namespaces::outside(layout, mounts, || {
+        process::start(&binaries.clusterctl, &arguments, &layout.log(node))
+    })?;
     Ok(())
 }
