@@ -262,7 +262,7 @@ async fn print_ca(client: &Client, out: &mut Printer) -> Result<()> {
     let call = async |channel, requests| containers(channel).exec(requests).await;
     let (_requests, mut responses) = open_streams(client, first, call)
         .await
-        .context("the ingress isn't running; see `clusterctl ingress enable`")?;
+        .context("failed to reach the ingress; try again, or see `clusterctl ingress enable` if it is off")?;
     loop {
         match next(&mut responses).await?.context("the ingress has closed the connection; try again")?.message
         {
