@@ -98,11 +98,12 @@ fn agent(layout: &Layout, member: Member, choices: &ClusterSettings, clusterctl:
     let capacity = entries([("cpu", quoted(&choices.cpu)), ("memory", quoted(&choices.memory))]);
     // The defaults would upgrade and reboot the host.
     let word = |path: &Path| shlex::try_quote(&path.to_string_lossy()).unwrap_or_default().into_owned();
+    // On a real machine, `dray-drain.service` does this.
+    let agent = clusterctl.with_file_name("dray-node-agent");
+    let drain = format!("{} --config {} --drain", word(&agent), word(&layout.config(member)));
+    let reboot = format!("{} local --dir {} reboot {member}", word(clusterctl), word(&layout.dir));
     let maintenance = entries([
-        (
-            "reboot_command",
-            quoted(format!("{} local --dir {} reboot {member}", word(clusterctl), word(&layout.dir))),
-        ),
+        ("reboot_command", quoted(format!("{drain}; {reboot}"))),
         ("upgrade_command", quoted("echo a local node has no packages of its own")),
         ("allow_commands", true.to_string()),
     ]);
@@ -165,8 +166,11 @@ mod tests {
         assert_eq!(table["name"].as_str(), Some("node-2"));
         assert_eq!(table["schedulers"].as_array().unwrap().len(), 3);
         assert_eq!(table["cgroup"].as_str(), Some("dray-local/node-2"));
-        let reboot = table["maintenance"]["reboot_command"].as_str();
-        assert_eq!(reboot, Some(r#"clusterctl local --dir '/tmp/a "b"' reboot node-2"#));
+        let reboot = table["maintenance"]["reboot_command"].as_str().unwrap();
+        assert!(
+            reboot.ends_with(r#" --drain; clusterctl local --dir '/tmp/a "b"' reboot node-2"#),
+            "{reboot}"
+        );
         assert_eq!(table["labels"].as_table().unwrap().len(), 1);
         assert_eq!(table["labels"]["example.com/zone"].as_str(), Some("z2"));
         assert_eq!(table["capacity"]["cpu"].as_str(), Some("2000m"));

@@ -357,6 +357,10 @@ pub(super) fn uncordon(state: &mut State, name: &NodeName) -> OpResult {
 /// the result.
 pub(super) fn drain(state: &mut State, name: &NodeName) -> OpResult {
     keep_cordoned(state, name);
+    start_draining(state, name)
+}
+
+fn start_draining(state: &mut State, name: &NodeName) -> OpResult {
     if !state.require_node(name)?.draining {
         let now_ms = state.clock_ms();
         state.edit_node(name, |node| {
@@ -388,7 +392,12 @@ pub(super) fn drain_within(
     // A node can't postpone a user's deadline.
     let earlier = node.drain_deadline.map(|earlier| earlier.at_ms).filter(|ms| is_shutdown && *ms > now_ms);
     let at_ms = earlier.map_or(at_ms, |earlier| earlier.min(at_ms));
-    drain(state, name)?;
+
+    // A machine also asks for this when its maintenance reboots it.
+    if !is_shutdown {
+        keep_cordoned(state, name);
+    }
+    start_draining(state, name)?;
     state.edit_node(name, |node| {
         node.draining_since_ms = now_ms;
         node.drain_deadline = Some(DrainDeadline { at_ms, is_shutdown, ends_at_boot });

@@ -83,6 +83,7 @@ scripts!(
     drain_order,
     drain_deadline,
     maintenance,
+    maintenance_shutdown,
     shutdown,
     balancing,
     blockers,
