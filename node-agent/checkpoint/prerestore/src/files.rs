@@ -33,6 +33,7 @@ use crate::error::{Error, Result};
 use crate::mappings::SharedFds;
 use crate::paths::NamedFile;
 use crate::script::{Script, call};
+use crate::timers::Clocks;
 use crate::{INIT, Id, Inode};
 
 /// Where the copy's init keeps its standard streams.
@@ -135,7 +136,7 @@ impl Files {
     }
 
     /// Creates the files. Returns a script that activates them, once those of all containers exist.
-    pub(crate) fn restore(&self, shared: &SharedFds, script: &mut Script) -> Result<Script> {
+    pub(crate) fn restore(&self, shared: &SharedFds, now: Clocks, script: &mut Script) -> Result<Script> {
         let held = STREAM_FDS.iter().chain(shared.values()).copied();
         let mut tables = Tables::new(&self.tables, self.open.len(), held, script)?;
         tables.script.switch_to(INIT);
@@ -148,7 +149,7 @@ impl Files {
         for (id, file) in files {
             if !tables.has(id) {
                 tables.visit(id);
-                self.create(id, file, &shared, &mut tables)?;
+                self.create(id, file, &shared, now, &mut tables)?;
             }
         }
         tables.complete();
@@ -192,6 +193,7 @@ impl Files {
         id: FileId,
         file: &OpenFile,
         shared: &BTreeMap<Inode, Place>,
+        now: Clocks,
         tables: &mut Tables<'_>,
     ) -> Result<()> {
         let flags = file.flags & OPEN_FLAGS;
@@ -201,7 +203,7 @@ impl Files {
                 tables.reopen(*shared.get(inode).ok_or(Error::Invalid("unnamed file"))?, flags)
             }
             Object::Pipe { .. } => return Err(Error::Invalid("pipe")),
-            Object::Event(event) => tables.open(|fd, script| event.create(fd, script))?,
+            Object::Event(event) => tables.open(|fd, script| event.create(fd, now, script))?,
             Object::Inotify(_) => tables.open(Inotify::create)?,
             Object::Pidfd(process) => {
                 let fd = tables.next_fd();

@@ -113,7 +113,7 @@ impl State {
         self.restore_relatives(tree.clone(), &mut first);
         self.restore_memory(&held, baseline, &mut first)?;
 
-        let mut second = self.files.restore(&held, &mut first)?;
+        let mut second = self.files.restore(&held, now, &mut first)?;
         second.push(Step::Barrier);
         for (&id, process) in &self.processes {
             process.finish(id, baseline, now, &mut second)?;

@@ -34,7 +34,8 @@ pub(super) struct Timer {
     clock: i32,
     flags: i32,
     interval: Duration,
-    value: Duration,
+    /// On the timer's clock if it is absolute, and otherwise on the monotonic one.
+    deadline: Option<Duration>,
     ticks: u64,
 }
 
@@ -53,7 +54,7 @@ impl EventFile {
         })
     }
 
-    pub(super) fn create(&self, fd: i32, script: &mut Script) -> Result<()> {
+    pub(super) fn create(&self, fd: i32, now: Clocks, script: &mut Script) -> Result<()> {
         match self {
             Self::Counter { count, flags } => {
                 call!(script, eventfd2(0, flags & libc::EFD_SEMAPHORE)).returning(fd);
@@ -62,7 +63,7 @@ impl EventFile {
             Self::Signals { mask } => {
                 call!(script, signalfd4(-1, [*mask], size_of::<u64>(), 0)).returning(fd)
             }
-            Self::Timer(timer) => timer.create(fd, script)?,
+            Self::Timer(timer) => timer.create(fd, now, script)?,
         }
         Ok(())
     }
@@ -84,16 +85,33 @@ impl Timer {
         let flags = after.get("settime_flags")?;
         let interval = Duration::from_nanos(after.get("tintv")?);
 
-        let mut value = next_expiry(&before, &after, left, interval)?;
-        if !value.is_zero() && flags & libc::TFD_TIMER_ABSTIME != 0 {
-            value += now(clock, raw.process.pid)?;
-        }
-        Ok(Self { clock, flags, interval, value, ticks: after.get("ticks")? })
+        let left = next_expiry(&before, &after, left, interval)?;
+        let base = if flags & libc::TFD_TIMER_ABSTIME == 0 { libc::CLOCK_MONOTONIC } else { clock };
+        let deadline = if left.is_zero() { None } else { Some(now(base, raw.process.pid)? + left) };
+        Ok(Self { clock, flags, interval, deadline, ticks: after.get("ticks")? })
     }
 
-    fn create(&self, fd: i32, script: &mut Script) -> Result<()> {
+    /// Returns the value for timerfd_settime(2), and the expiries up to `now`.
+    fn setting(&self, now: Duration) -> (Duration, u64) {
+        let Some(deadline) = self.deadline else { return (Duration::ZERO, self.ticks) };
+        if self.flags & libc::TFD_TIMER_ABSTIME != 0 {
+            return (deadline, self.ticks);
+        }
+        let Some(overdue) = now.checked_sub(deadline) else {
+            return (deadline.saturating_sub(now), self.ticks);
+        };
+
+        let [overdue_ns, interval_ns] =
+            [overdue, self.interval].map(|time| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
+        let missed = 1 + overdue_ns.checked_div(interval_ns).unwrap_or(0);
+        let left_ns = interval_ns - overdue_ns.checked_rem(interval_ns).unwrap_or(0);
+        (Duration::from_nanos(left_ns), self.ticks.saturating_add(missed))
+    }
+
+    fn create(&self, fd: i32, now: Clocks, script: &mut Script) -> Result<()> {
         const TFD_IOC_SET_TICKS: u32 = 0x4008_5400;
-        let Self { clock, flags, interval, value, ticks } = *self;
+        let Self { clock, flags, interval, .. } = *self;
+        let (value, ticks) = self.setting(now.monotonic());
         require(CLOCKS.contains(&clock), Error::Invalid("clock"))?;
 
         call!(script, timerfd_create(clock, 0)).returning(fd);
@@ -126,5 +144,22 @@ fn now(clock: i32, pid: i32) -> io::Result<Duration> {
         libc::CLOCK_MONOTONIC => Ok(Clocks::of(pid)?.monotonic()),
         libc::CLOCK_BOOTTIME => Ok(Duration::from_nanos(Clocks::of(pid)?.boot_ns.unsigned_abs())),
         _ => SystemTime::UNIX_EPOCH.elapsed().map_err(io::Error::other),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn relative_timer_counts_the_freeze() {
+        let ms = Duration::from_millis;
+        for (interval, now, left, ticks) in [(0, 20, 70, 2), (0, 90, 0, 3), (10, 90, 10, 3), (10, 194, 6, 13)]
+        {
+            let timer =
+                Timer { clock: 0, flags: 0, interval: ms(interval), deadline: Some(ms(90)), ticks: 2 };
+
+            assert_eq!(timer.setting(ms(now)), (ms(left), ticks));
+        }
     }
 }

@@ -227,6 +227,17 @@ def posix_timers():
         assert signal.sigtimedwait([signal.SIGRTMAX], 0) is None
 
 
+def timerfds():
+    relative, absolute, expired, disarmed = (libc.timerfd_create(1, os.O_NONBLOCK) for _ in range(4))
+    later, result = int(time.monotonic()) + 1000, (ctypes.c_long * 4)()
+    for timer, flags, seconds in (relative, 0, 1000), (absolute, 1, later), (expired, 0, 0):
+        assert libc.timerfd_settime(timer, flags, struct.pack('4q', 0, 0, seconds, 1), None) == 0
+    yield
+    for timer in relative, absolute:
+        assert libc.timerfd_gettime(timer, result) == 0 and 500 < result[2] < 1000
+    assert os.eventfd_read(expired) == 1 and libc.read(disarmed, result, 8) == -1
+
+
 def aio_events():
     SETUP, GET_EVENTS, SUBMIT, POLL = 206, 208, 209, 5
     context, event, counter = ctypes.c_ulong(), (ctypes.c_long * 4)(), os.eventfd(0)
@@ -300,6 +311,7 @@ cases = [
     unnamed_files(),
     inotify(),
     posix_timers(),
+    timerfds(),
     aio_events(),
     droppable_memory(),
     poll_without_descriptors(),
