@@ -8,7 +8,7 @@ use crate::transfer::{Archive, Outbox};
 use agent_core::converge::FileMeasurement;
 use anyhow::{Context as _, Result};
 use container_checkpoint::Freezer;
-use container_checkpoint::files::{FileReadStats, TreeSender, TreeState};
+use container_checkpoint::files::{FileReadStats, TreeSender, TreeState, distinct_mappers};
 use container_runtime::Container;
 use container_volume::VolumeFreezeGuard;
 use dray_linux::clock::unix_us;
@@ -185,7 +185,8 @@ impl FileSender {
     /// Sends the frozen task's remaining file changes: those made before the freeze, and those that CRIU has
     /// made since.
     pub(super) fn send_frozen(&mut self) -> Result<()> {
-        let tasks = self.pids()?;
+        let has_writers = self.trees.iter().any(|(archive, _)| !archive.is_log());
+        let tasks = if has_writers { distinct_mappers(self.pids()?) } else { Vec::new() };
         self.trees.iter_mut().try_for_each(|(archive, tree)| send(&self.outbox, archive, tree, &tasks))
     }
 

@@ -44,6 +44,7 @@ pub use error::TreeApplyError;
 pub use error::TreeSendError;
 pub use frame::FrameError;
 pub use inodes::TMPFS_INODE_MAX;
+pub use mapped::distinct_mappers;
 pub use record::{DecodeError, InvalidPath};
 pub use renumber::{copy_with_inodes, list_inodes};
 pub use source::{TreeSender, TreeState};

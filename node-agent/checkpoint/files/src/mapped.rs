@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 
+use checkpoint_process::vmas;
 use dray_linux::process::is_gone;
 use rustix::fs::{FsWord, Stat, makedev, stat, statfs};
 
@@ -95,6 +96,21 @@ impl MappedFiles {
     }
 }
 
+/// Picks a few frozen processes that together have all the files that `pids` map with `MAP_SHARED`.
+/// Reading `/proc/PID/maps` is slow, and a server's workers all map the same files.
+pub fn distinct_mappers(mut pids: Vec<i32>) -> Vec<i32> {
+    const VM_MAYSHARE: u64 = 1 << 7;
+
+    let mut paths = BTreeSet::new();
+    pids.retain(|&pid| {
+        let Ok(mappings) = vmas::list(pid) else { return true };
+        let known = paths.len();
+        paths.extend(mappings.iter().filter(|one| one.flags & VM_MAYSHARE != 0).map(|one| one.path));
+        paths.len() > known
+    });
+    pids
+}
+
 /// Parses a line of `/proc/PID/maps` (proc_pid_maps(5)) if it is a shared file mapping. Read-only mappings
 /// count too, because they may have been writable a moment ago.
 fn parse_shared_mapping(line: &[u8], pid: i32) -> Option<MappedFile> {
@@ -151,12 +167,11 @@ fn unescaped(name: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use std::io::Read;
-    use std::process::{Command, Stdio};
+    use std::process::{Child, Command, Stdio};
 
     use super::*;
 
-    #[test]
-    fn aio_ring_does_not_mark_files_as_mapped() {
+    fn process_with_aio_ring() -> Child {
         let script = format!(
             "$ring = pack 'Q', 0; syscall({}, 8, $ring) and die; $| = 1; print 1; <STDIN>",
             libc::SYS_io_setup
@@ -168,6 +183,25 @@ mod tests {
             .spawn()
             .unwrap();
         perl.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        perl
+    }
+
+    #[test]
+    fn one_mapper_of_each_file_is_kept() {
+        let children = [process_with_aio_ring(), process_with_aio_ring()];
+        let [one, other] = children.each_ref().map(|child| child.id().cast_signed());
+
+        let kept = distinct_mappers(vec![one, one, other]);
+
+        for mut child in children {
+            child.wait().unwrap();
+        }
+        assert_eq!(kept, [one, other]);
+    }
+
+    #[test]
+    fn aio_ring_does_not_mark_files_as_mapped() {
+        let mut perl = process_with_aio_ring();
         let mapped = MappedFiles::of_processes(&[perl.id().cast_signed()], 0).unwrap();
         perl.wait().unwrap();
         assert!(!mapped.any);

@@ -13,12 +13,14 @@
 //! Most rechecked pages are unchanged, so they are compared with checksums of what was sent
 //! ([`super::page_checksums`]).
 
+use super::read::is_process_gone;
+
 use std::collections::VecDeque;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use checkpoint_process::bounded;
+use checkpoint_process::kernel::KernelThread;
 use checkpoint_process::ranges::Ranges;
 use dray_linux::process::descriptors;
 
@@ -76,8 +78,12 @@ pub(super) fn uses_direct_io(pid: i32) -> bool {
     // Sockets, pipes and the like involve no DMA into process memory.
     let files = descriptors(pid, Path::is_absolute).unwrap_or_default();
     let info = |fd| fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")).unwrap_or_default();
-    let maps = || bounded::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
-    files.into_iter().any(|fd| is_direct(&info(fd))) || has_aio_ring(&maps())
+    let uses_aio = || {
+        KernelThread::get(pid)
+            .and_then(KernelThread::uses_aio)
+            .unwrap_or_else(|error| !is_process_gone(&error))
+    };
+    files.into_iter().any(|fd| is_direct(&info(fd))) || uses_aio()
 }
 
 /// Whether the fdinfo text shows a file opened for reading with `O_DIRECT` (proc_pid_fdinfo(5)). Write-only
@@ -88,13 +94,11 @@ fn is_direct(info: &str) -> bool {
     flags & libc::O_DIRECT != 0 && flags & libc::O_ACCMODE != libc::O_WRONLY
 }
 
-/// Whether `maps` contains an aio ring created by `io_setup`.
-fn has_aio_ring(maps: &str) -> bool {
-    maps.lines().any(|line| line.contains("/[aio]"))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::io::Read as _;
+    use std::process::{Command, Stdio};
+
     use super::*;
     use checkpoint_process::ranges::Span;
 
@@ -124,7 +128,26 @@ mod tests {
         {
             assert_eq!(is_direct(&format!("pos:\t0\nflags:\t{flags}\nmnt_id:\t9\n")), expected, "{flags}");
         }
-        assert!(has_aio_ring("7f00-7f01 rw-s 00000000 00:0e 5   /[aio] (deleted)\n"));
-        assert!(!has_aio_ring("7f00-7f01 rw-p 00000000 00:00 0\n"));
+    }
+
+    #[test]
+    fn aio_context_counts_as_direct_io() {
+        for (requests, expected) in [(0, false), (8, true)] {
+            let setup = libc::SYS_io_setup;
+            let script =
+                format!("$ring = pack 'Q', 0; syscall({setup}, {requests}, $ring); $| = 1; print 1; <STDIN>");
+            let mut perl = Command::new("perl")
+                .args(["-e", &script])
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()
+                .unwrap();
+            perl.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+
+            let found = uses_direct_io(perl.id().cast_signed());
+
+            perl.wait().unwrap();
+            assert_eq!(found, expected);
+        }
     }
 }

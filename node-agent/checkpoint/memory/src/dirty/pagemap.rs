@@ -12,8 +12,8 @@ use checkpoint_process::sys::pagemap::{
     PageRegion, PagemapScan, category, flag, supported_guard_category, supports_categories,
 };
 
-/// Number of regions fetched per `PAGEMAP_SCAN` call.
-const REGIONS_PER_SCAN: usize = 4096;
+/// Number of regions fetched per `PAGEMAP_SCAN` call. For more, the kernel would allocate several pages each time.
+const REGIONS_PER_SCAN: usize = 128;
 
 /// An open `/proc/PID/pagemap`. After an `exec`, it still refers to the old address space.
 pub(super) struct Pagemap {

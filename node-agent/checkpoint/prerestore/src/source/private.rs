@@ -191,6 +191,12 @@ impl Mirror {
     }
 }
 
+/// Joins adjacent file mappings, of which libraries have hundreds. Anonymous ones stay apart, because a
+/// span with a new part has to be read again.
 fn spans(mappings: &[&Mapping]) -> Vec<Span> {
-    mappings.iter().map(|mapping| mapping.span).collect()
+    let is_library = |one: &Mapping| matches!(&one.backing, Backing::File(file) if file.is_in_image);
+    mappings
+        .chunk_by(|one, next| one.span.end == next.span.start && is_library(one) && is_library(next))
+        .map(|run| Span { start: run[0].span.start, end: run[run.len() - 1].span.end })
+        .collect()
 }

@@ -1,12 +1,12 @@
 //! Lays out system calls for the stub: first the data that they point to, then their table.
 
-use checkpoint_process::ranges::PAGE_BYTES;
+use checkpoint_process::ranges::{PAGE_BYTES, Span};
 
 use crate::script::{Argument, Call};
 use crate::x86_64::{CALL_BYTES, STUB};
 
 /// The first page has the stub's code.
-pub(super) const ADDRESS: u64 = STUB.start + PAGE_BYTES;
+const ADDRESS: u64 = STUB.start + PAGE_BYTES;
 
 /// Leaves room for the largest call, and for a few that must not be parted.
 const FULL_BYTES: u64 = (STUB.end - STUB.start) / 4;
@@ -39,7 +39,12 @@ impl<'a> Batch<'a> {
         self.end() <= STUB.end
     }
 
-    /// Returns what to write at [`ADDRESS`].
+    /// process_vm_writev(2) faults in all of its destination, so this is no longer than needed.
+    pub(super) fn span(&self) -> Span {
+        Span { start: ADDRESS, end: self.end() }
+    }
+
+    /// Returns what to write at [`Self::span`].
     pub(super) fn parts(&self) -> [&[u8]; 2] {
         [&self.data, &self.table]
     }

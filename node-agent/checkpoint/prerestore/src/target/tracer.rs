@@ -16,7 +16,7 @@ use nix::sys::uio::{RemoteIoVec, process_vm_writev};
 use nix::unistd::Pid;
 use syscalls::Sysno;
 
-use super::batch::{self, Batch};
+use super::batch::Batch;
 use crate::error::{Error, Result, Unsupported, require};
 use crate::script::{Script, Step};
 use crate::x86_64::{RESULT, SCRATCH, STUB, STUB_CODE, StubProgress, enter_stub, stub_progress};
@@ -218,7 +218,7 @@ fn start(tid: i32, batch: &Batch<'_>) -> Result<()> {
     }
     require(batch.fits(), Error::Invalid("argument"))?;
 
-    write_memory(tid, &batch.parts(), [Span { start: batch::ADDRESS, end: STUB.end }])?;
+    write_memory(tid, &batch.parts(), [batch.span()])?;
     enter_stub(tid, batch.table_address(), batch.calls.len() as u64)?;
     Ok(ptrace::resume(tid, ResumeMode::Continue, 0)?)
 }

@@ -38,6 +38,11 @@ impl KernelThread {
         Ok(found)
     }
 
+    /// Returns whether the thread's process has an AIO context.
+    pub fn uses_aio(self) -> io::Result<bool> {
+        Ok(!self.aio_contexts()?.is_empty())
+    }
+
     fn aio_contexts(self) -> io::Result<Vec<Address>> {
         let memory = self.task.follow("task_struct", "mm")?;
         if memory.is_null() {

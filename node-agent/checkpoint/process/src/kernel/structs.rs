@@ -23,6 +23,9 @@ const STRUCTS: &str = "\
 /// The most that one call reads. With its two arguments, that is one page.
 const CHUNK_BYTES: u16 = 4080;
 
+/// The kernel copies a program's whole buffer in and out, so short reads have programs of their own.
+const CAPACITIES: [u16; 3] = [240, 1008, CHUNK_BYTES];
+
 /// A copy of one of the kernel's structs. Members are named as in C, such as `pending.signal`. One
 /// that this kernel lacks causes [`ErrorKind::Unsupported`].
 pub struct KernelStruct {
@@ -32,13 +35,14 @@ pub struct KernelStruct {
 }
 
 struct Reader {
-    program: OwnedFd,
+    /// One for each of the [`CAPACITIES`].
+    programs: Vec<OwnedFd>,
     layouts: HashMap<&'static str, Layout>,
 }
 
 /// Reads kernel memory. A bad address causes an error.
 pub fn read_kernel(mut address: u64, length: usize) -> io::Result<Vec<u8>> {
-    let program = Reader::get()?.program.as_fd();
+    let programs = &Reader::get()?.programs;
 
     let mut bytes = Vec::with_capacity(length);
     let mut context = [0; 2 + CHUNK_BYTES as usize / 8];
@@ -46,14 +50,14 @@ pub fn read_kernel(mut address: u64, length: usize) -> io::Result<Vec<u8>> {
         let wanted = (length - bytes.len()).min(CHUNK_BYTES.into());
         context[0] = address;
         context[1] = wanted as u64;
-        bpf::call(program, &mut context)?;
+        let fitting = CAPACITIES.partition_point(|capacity| usize::from(*capacity) < wanted);
+        let words = 2 + usize::from(CAPACITIES[fitting]) / 8;
+        bpf::call(programs[fitting].as_fd(), &mut context[..words])?;
         if context[1] != 0 {
             return Err(io::Error::other("failed to read a struct of the kernel"));
         }
 
-        for word in &context[2..][..wanted.div_ceil(8)] {
-            bytes.extend_from_slice(&word.to_ne_bytes());
-        }
+        bytes.extend(context[2..][..wanted.div_ceil(8)].iter().flat_map(|word| word.to_ne_bytes()));
         address = address.wrapping_add(wanted as u64);
     }
 
@@ -146,7 +150,8 @@ impl Reader {
         let names: Vec<_> = STRUCTS.split_ascii_whitespace().collect();
         let btf = std::fs::read("/sys/kernel/btf/vmlinux")?;
         let layouts = layout::parse(&btf, &names).ok_or(ErrorKind::InvalidData)?;
-        Ok(Self { program: bpf::load_callable(&program())?, layouts })
+        let programs = CAPACITIES.iter().map(|capacity| bpf::load_callable(&program(*capacity)));
+        Ok(Self { programs: programs.collect::<io::Result<_>>()?, layouts })
     }
 }
 
@@ -162,12 +167,12 @@ fn lacks(name: &str, path: &str) -> io::Error {
     io::Error::new(ErrorKind::Unsupported, format!("unsupported kernel: its BTF lacks {name}.{path}"))
 }
 
-/// `if (context[1] <= CHUNK_BYTES) context[1] = probe_read_kernel(&context[2], context[1], context[0])`
-fn program() -> [u64; 10] {
+/// `if (context[1] <= capacity) context[1] = probe_read_kernel(&context[2], context[1], context[0])`
+fn program(capacity: u16) -> [u64; 10] {
     [
         insn(MOVE, 6, 1, 0, 0),
         insn(LOAD, 2, 6, 8, 0),
-        insn(SET, 3, 0, 0, CHUNK_BYTES.into()),
+        insn(SET, 3, 0, 0, capacity.into()),
         insn(IF_ABOVE, 2, 3, 4, 0),
         insn(ADD, 1, 0, 0, 16),
         insn(LOAD, 3, 6, 0, 0),
