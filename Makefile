@@ -134,8 +134,8 @@ $(TOOLS)/bin/cargo-deny:
 	cargo install --locked --root $(TOOLS) cargo-deny
 
 bench: images caddy ## benchmarks against plain CRIU, podman and runc (target/bench/report.json)
-	deploy/host/install-tools.sh runc podman docker-registry dockerd:docker.io dnsmasq:dnsmasq-base etcd:etcd-server etcdctl:etcd-client h2load:nghttp2-client
-	examples/images/build.sh openjdk
+	deploy/host/install-tools.sh runc podman docker-registry dockerd:docker.io dnsmasq:dnsmasq-base etcd:etcd-server etcdctl:etcd-client h2load:nghttp2-client perf:linux-perf
+	examples/images/build.sh openjdk gunicorn
 	cargo build --locked --release $(BINARIES)
 	target/release/dray-bench
 	$(MAKE) replay

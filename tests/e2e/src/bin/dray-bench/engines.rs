@@ -1,5 +1,8 @@
 //! Compares pre-restore with CRIU. They take turns to migrate the same server under the same clients.
 
+mod memory;
+mod syscalls;
+
 use std::net::{SocketAddr, TcpStream};
 use std::ops::Range;
 use std::thread;
@@ -20,6 +23,7 @@ use crate::report::{BaselineSamples, BenchReport, median, millis};
 
 const SIZE: ClusterSize = ClusterSize { schedulers: 3, nodes: 3 };
 const TASK: &str = "server-0";
+const PRE_RESTORE: [&str; 1] = ["--engine=prerestore"];
 /// Lets the clients catch up after a migration.
 const PAUSE: Duration = Duration::from_millis(700);
 
@@ -59,7 +63,16 @@ pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> 
             cluster.apply(&manifest(&server.import(cluster)?))?;
             let (samples, clients) = match server {
                 Server::Postgres { connections, flags } => {
-                    under_pgbench(cluster, plan, &format!("{flags} -c {connections}"))?
+                    under_pgbench(cluster, &format!("{flags} -c {connections}"), |client_node| {
+                        let samples = take_turns(cluster, plan, client_node)?;
+                        if name == "engines.postgres-writing" {
+                            let count = syscalls::in_freeze(|| {
+                                Ok(migrate(cluster, client_node, &PRE_RESTORE)?.migration)
+                            })?;
+                            report.add(&format!("{name}.syscalls"), "calls", count.into());
+                        }
+                        Ok(samples)
+                    })?
                 }
                 Server::Redis { connections } => under_counter(cluster, plan, connections)?,
                 Server::Memory { .. } | Server::Java => under_counter(cluster, plan, 0)?,
@@ -74,6 +87,10 @@ pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> 
             add("total", &|one| one.during_us.end - one.during_us.start);
             Ok(())
         })?;
+    }
+
+    if plan.includes(memory::NAME) {
+        with_limits("bench", SIZE, ("2", "8Gi"), |cluster| memory::measure(cluster, report))?;
     }
     Ok(())
 }
@@ -137,14 +154,19 @@ fn under_counter(
     Ok((samples, stats))
 }
 
-fn under_pgbench(cluster: &Cluster, plan: &BenchPlan, flags: &str) -> Result<(Vec<Sample>, ClientStats)> {
+/// `migrations` gets the client's node.
+fn under_pgbench(
+    cluster: &Cluster,
+    flags: &str,
+    migrations: impl FnOnce(&str) -> Result<Vec<Sample>>,
+) -> Result<(Vec<Sample>, ClientStats)> {
     let app = AppFixture::for_task(cluster, TASK, "postgres")?;
     postgres::init_pgbench(&app, 2)?;
     let client = app.spawn_client(&postgres::pgbench_script(&app, flags)?)?;
     // Each connection should have run a transaction.
     thread::sleep(Duration::from_secs(5));
 
-    let samples = take_turns(cluster, plan, &cluster.task(CLIENT_TASK)?.node)?;
+    let samples = migrations(&cluster.task(CLIENT_TASK)?.node)?;
 
     let summary = client.stop()?;
     let totals = postgres::query_totals(&app)?;
@@ -160,7 +182,7 @@ fn take_turns(cluster: &Cluster, plan: &BenchPlan, client_node: &str) -> Result<
     let started = Instant::now();
     let mut samples = Vec::new();
     for _ in (0..plan.runs).take_while(|_| started.elapsed() < plan.budget) {
-        samples.push(migrate(cluster, client_node, &["--engine=prerestore"])?);
+        samples.push(migrate(cluster, client_node, &PRE_RESTORE)?);
         // Otherwise a freeze of seconds is refused.
         samples.push(migrate(cluster, client_node, &["--engine=criu", "--on-timeout=force"])?);
     }
