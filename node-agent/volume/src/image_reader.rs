@@ -19,6 +19,9 @@ use crate::stream::{DATA_BYTES_MAX, StreamRecord};
 /// turn.
 const READAHEAD_EXTENTS: usize = 64;
 
+/// Limits the readahead of large extents, behind which the task's own I/O would queue up.
+const READAHEAD_BYTES: u64 = 4 << 20;
+
 /// Maximum bytes of a disk image that may stay in the page cache after they have been read.
 const CACHED_BYTES_MAX: u64 = 16 << 20;
 
@@ -71,6 +74,7 @@ impl<'a> ImageReader<'a> {
 
     fn read_ahead(&mut self, blocks: &BlockSet) -> Result<(), VolumeIoError> {
         while self.ahead.len() < READAHEAD_EXTENTS
+            && self.ahead.iter().map(Extent::data_bytes).sum::<u64>() < READAHEAD_BYTES
             && let Some(extent) = self.extents.next(blocks).map_err(failed("find holes in", self.path))?
         {
             // To fadvise, a length of zero would mean the rest of the file.

@@ -52,6 +52,11 @@ impl ImageWriter {
         self.size_bytes
     }
 
+    /// Returns how much has been written since the last [`Self::write_back`].
+    pub(crate) fn cached_bytes(&self) -> u64 {
+        self.cached
+    }
+
     /// Extends the volume's disk image to `size_bytes` with a hole.
     pub(crate) fn set_len(&mut self, size_bytes: u64) -> Result<(), VolumeIoError> {
         self.image.set_len(size_bytes).map_err(failed("extend", &self.path))?;

@@ -15,6 +15,9 @@ use crate::image::sync_parent;
 use crate::image_writer::ImageWriter;
 use crate::stream::{RecordReader, StreamError, StreamRecord};
 
+/// How much a paced receiver writes between two syncs.
+const PACED_BYTES: u64 = 2 << 20;
+
 /// An error while applying a round of changed blocks to the local copy of a volume. The copy is unusable
 /// afterwards and must be deleted.
 #[derive(Debug, Error)]
@@ -52,6 +55,7 @@ pub struct BlockReceiver {
     rounds: u64,
     complete: bool,
     poisoned: bool,
+    is_paced: bool,
 }
 
 impl BlockReceiver {
@@ -77,7 +81,13 @@ impl BlockReceiver {
         // Sync the directory now rather than while the container is frozen.
         sync_parent(image)?;
         let (image, received) = (writer, BlockSet::default());
-        Ok(Self { image, received, max_bytes, rounds, complete: false, poisoned: false })
+        Ok(Self { image, received, max_bytes, rounds, complete: false, poisoned: false, is_paced: false })
+    }
+
+    /// Makes the following rounds sync often. That is slower, but tasks on the same disk would otherwise
+    /// wait for many megabytes in each fsync(2).
+    pub fn set_paced(&mut self, is_paced: bool) {
+        self.is_paced = is_paced;
     }
 
     /// Writes one round of changed blocks to the volume's disk image, without reading past the round's end.
@@ -98,6 +108,10 @@ impl BlockReceiver {
                     match self.image.write(record)? {
                         Some(range) => self.received.insert(range),
                         None => return invalid_stream("block range is empty, unaligned or out of bounds"),
+                    }
+                    if self.is_paced && self.image.cached_bytes() >= PACED_BYTES {
+                        self.image.sync()?;
+                        self.image.write_back()?;
                     }
                 }
             }
