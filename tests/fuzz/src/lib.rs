@@ -11,6 +11,7 @@ pub mod criu_images;
 pub mod file_stream;
 pub mod manifest;
 mod parts;
+pub mod pre_restore;
 mod scratch;
 pub mod tar_layer;
 pub mod volume_stream;
@@ -52,5 +53,14 @@ mod tests {
         )+};
     }
 
-    replay_tests!(checkpoint_file, compose, criu_images, file_stream, manifest, tar_layer, volume_stream);
+    replay_tests!(
+        checkpoint_file,
+        compose,
+        criu_images,
+        file_stream,
+        manifest,
+        pre_restore,
+        tar_layer,
+        volume_stream
+    );
 }

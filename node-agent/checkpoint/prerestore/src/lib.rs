@@ -54,7 +54,7 @@ pub use container::SourceSpec;
 pub use error::{Error, Unsupported};
 pub use source::{FrozenScan, Sink, Source, StoppedThreads};
 pub use state::TaskState;
-pub use target::{BlankInit, Target};
+pub use target::{BlankInit, Target, dry_run};
 pub use update::Update;
 pub use vdso::vdso_image;
 

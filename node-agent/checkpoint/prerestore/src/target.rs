@@ -1,6 +1,7 @@
 //! The target's side: applies updates to the copy. It trusts none of them.
 
 mod batch;
+mod dry_run;
 mod model;
 mod tracer;
 
@@ -18,6 +19,7 @@ use checkpoint_process::sys::sched;
 use checkpoint_process::vmas;
 use tracing::instrument;
 
+pub use self::dry_run::dry_run;
 use self::model::{Model, OPEN_FILES};
 use self::tracer::Tracer;
 use crate::error::{Error, Result, Unsupported, require};

@@ -1,0 +1,45 @@
+//! Plans what a target would do, without a copy. This is the entry for fuzzers.
+
+use checkpoint_inspect::spec::RestoreSecurityContext;
+use checkpoint_process::ranges::Span;
+
+use super::batch::Batch;
+use super::model::Model;
+use crate::error::Result;
+use crate::mappings::AddressSpace;
+use crate::namespaces::DevLinks;
+use crate::script::{Script, Step};
+use crate::state::{Baseline, TaskState};
+use crate::timers::Clocks;
+use crate::update::Update;
+
+/// Checks and plans the updates of one container.
+///
+/// # Errors
+/// Fails if a target would refuse one before it has made a call for it.
+pub fn dry_run(updates: &[Update]) -> Result<()> {
+    let sandbox = RestoreSecurityContext { capabilities: 0xff, ..RestoreSecurityContext::default() };
+    let baseline = Baseline { sandbox, limits: [[1024; 2]; 16], dev: DevLinks::default(), vdso: None };
+    let mut model = Model::new(baseline, AddressSpace::blank(vec![Span::page(1 << 46)]));
+
+    for update in updates {
+        let Update::Frozen(TaskState(states)) = update else {
+            lay_out(&model.plan(update)?);
+            continue;
+        };
+        for state in states.values() {
+            for script in model.plan_completion(state, Clocks { monotonic_ns: 1, boot_ns: 1 })? {
+                lay_out(&script);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn lay_out(script: &Script) {
+    for (_, step) in &script.steps {
+        if let Step::Call(call) = step {
+            Batch::default().push(call);
+        }
+    }
+}
