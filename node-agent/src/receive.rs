@@ -15,6 +15,7 @@ mod inbox;
 mod layers;
 mod memory_stream;
 mod migration;
+mod page_streams;
 mod pre_restore;
 mod release;
 mod requirements;
@@ -37,6 +38,7 @@ use crate::lifecycle::Lifecycle;
 use crate::machine::Machine;
 use crate::transfer::Transfers;
 use budget::MemoryBudget;
+use page_streams::PageStreams;
 use store::ActiveStores;
 
 /// Shared state of this node as a migration target. Cheap to clone.
@@ -51,6 +53,7 @@ pub(crate) struct MigrationTarget {
     budget: MemoryBudget,
     /// The page stores (buffers for received memory pages) of the incoming migrations that are in progress.
     stores: ActiveStores,
+    pub(crate) page_streams: PageStreams,
 }
 
 impl MigrationTarget {
@@ -67,6 +70,7 @@ impl MigrationTarget {
             transfers: transfers.clone(),
             budget: MemoryBudget::default(),
             stores: ActiveStores::default(),
+            page_streams: PageStreams::default(),
         }
     }
 }

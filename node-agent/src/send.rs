@@ -8,6 +8,7 @@
 //! ```
 
 mod accounting;
+mod batcher;
 mod engine;
 mod execs;
 mod freeze;

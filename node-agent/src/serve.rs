@@ -54,6 +54,7 @@ use dray_proto::v1::{
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
+use tokio_stream::StreamExt as _;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Maximum size of a gRPC message, in bytes.
@@ -85,6 +86,16 @@ pub(crate) async fn serve(agent: AgentService) -> Result<()> {
         TcpListener::bind(listen).await.with_context(|| format!("failed to listen on {listen}"))?;
     let (daemons, others) = agent.machine.credentials.incoming(listener);
     tokio::spawn(metrics::serve(agent.machine.clone(), agent.node.clone(), agent.contact.clone(), others));
+
+    let page_streams = agent.target.page_streams.clone();
+    let daemons = daemons.filter_map(move |accepted| match accepted {
+        Ok(connection) if connection.is_page_stream() => {
+            tokio::spawn(page_streams.clone().accept(connection));
+            None
+        }
+        other => Some(other),
+    });
+
     let service = PeerServiceServer::new(agent.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);

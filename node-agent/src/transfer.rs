@@ -7,6 +7,8 @@
 //!                '-> archives: one thread each
 //! ```
 //!
+//! A pre-restore's pages take the [`page_stream`] instead.
+//!
 //! All queues are bounded and no message carries more than [`CHUNK_BYTES`] of payload, so a slow target
 //! applies backpressure to the source through HTTP/2 flow control. A source buffers at most [`ENCODER_QUEUE_CAPACITY`] +
 //! [`STREAM_QUEUE_CAPACITY`] chunks (8 MiB) per connection. A target buffers at most [`STORE_QUEUE_CAPACITY`] chunks, plus
@@ -16,6 +18,7 @@ mod archive;
 mod coding;
 mod memfds;
 mod outbox;
+mod page_stream;
 mod progress;
 
 pub(crate) use archive::{
@@ -25,6 +28,7 @@ pub(crate) use archive::{
 pub(crate) use coding::{Pages, decode, decompress, encode, ranges, runs};
 pub(crate) use memfds::{announce_memfd, announced_memfd};
 pub(crate) use outbox::{Outbox, OutboxItem, Pacer, payload};
+pub(crate) use page_stream::{PageStreamReader, PageStreamWriter, STALL_TIMEOUT};
 pub(crate) use progress::{LiveProgress, Transfers};
 
 use agent_core::versions::{TRANSFER_PROTOCOL, VersionRange};

@@ -4,7 +4,7 @@
 //! impersonate a scheduler to a client that only checks the CA. This module also checks the server's URI SAN
 //! before any data is sent.
 
-use crate::tls::{Connection, Credentials, Peer, SERVER_NAME};
+use crate::tls::{Connection, Credentials, HTTP_2, PAGE_STREAM, Peer, SERVER_NAME};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use std::fmt;
@@ -63,9 +63,19 @@ pub struct ChannelError {
 impl Credentials {
     /// Returns the name of the CA that has signed a node's certificate. `None` if no node responds.
     pub async fn issuer_at(&self, address: &str) -> Option<String> {
-        let connecting = connect(self.clone(), address.into(), ExpectedPeer::AnyNode);
+        let connecting = connect(self.clone(), address.into(), ExpectedPeer::AnyNode, HTTP_2);
         let connection = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.ok()?.ok()?;
         Some(connection.inner().peer().as_ref().ok()?.issuer.clone())
+    }
+
+    /// Opens a connection without HTTP, for a migration's memory.
+    ///
+    /// # Errors
+    /// Fails if the server can't be reached, or isn't `peer`.
+    pub async fn connect_page_stream(&self, address: &str, peer: Peer) -> io::Result<Connection> {
+        let connection =
+            connect(self.clone(), address.into(), ExpectedPeer::Exactly(peer), PAGE_STREAM).await?;
+        Ok(connection.into_inner())
     }
 
     /// Creates a channel to `host:port` that connects lazily, reconnects automatically, and only accepts a
@@ -91,8 +101,9 @@ impl Credentials {
         // The connector handles TLS, so the endpoint sees plain HTTP/2.
         let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(malformed)?;
         let (credentials, address) = (self.clone(), Arc::<str>::from(address));
-        let connector =
-            tower::service_fn(move |_| connect(credentials.clone(), address.clone(), expected.clone()));
+        let connector = tower::service_fn(move |_| {
+            connect(credentials.clone(), address.clone(), expected.clone(), HTTP_2)
+        });
         Ok(settings(with_defaults(endpoint)).connect_with_connector_lazy(connector))
     }
 }
@@ -114,12 +125,13 @@ async fn connect(
     credentials: Credentials,
     address: Arc<str>,
     expected: ExpectedPeer,
+    protocol: &'static [u8],
 ) -> io::Result<TokioIo<Connection>> {
     let tcp = TcpStream::connect(&*address).await?;
     tcp.set_nodelay(true)?;
     let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
     let changes = credentials.verifier().subscribe();
-    let tls = TlsConnector::from(Arc::new(credentials.client_config()))
+    let tls = TlsConnector::from(Arc::new(credentials.client_config(protocol)))
         .connect(name, BufReader::with_capacity(1, tcp))
         .await?;
     let connection = Connection::new(tls.into(), changes);

@@ -9,6 +9,7 @@ mod credentials;
 mod verifier;
 
 pub use connection::{Connection, PeerCertificate};
+pub(crate) use connection::{HTTP_2, PAGE_STREAM};
 pub use credentials::{CertificateFiles, Credentials, CredentialsError};
 pub(crate) use credentials::{certificates, write_private};
 

@@ -47,6 +47,8 @@ pub(crate) struct Inbox {
     checksums: Option<TreeChecksums>,
     page_writer: Option<PageWriter>,
     pub(super) pre_restore: PreRestore,
+    /// Whether the task still runs, so that nobody waits for the transfer.
+    pub(super) is_precopy: bool,
     /// The thread that syncs received files to disk.
     flushing: Option<JoinHandle<()>>,
 }
@@ -73,6 +75,7 @@ impl Inbox {
             metadata: None,
             checksums: None,
             page_writer: None,
+            is_precopy: false,
             flushing: None,
         }
     }
@@ -96,7 +99,10 @@ impl Inbox {
                 "the migration source exceeded the limit of {OPEN_ARCHIVES_MAX} concurrent file archives"
             );
             let archive: Archive = chunk.archive.parse()?;
-            let files = self.files.destinations.remove(&archive);
+            let mut files = self.files.destinations.remove(&archive);
+            if let Some(ArchiveDestination::Blocks(volume)) = &mut files {
+                volume.set_paced(self.is_precopy);
+            }
             let begun = ArchiveWorker::spawn(&self.target, &self.incoming, archive, files);
             self.open.insert(chunk.archive.clone(), begun);
         }

@@ -11,6 +11,7 @@
 use super::MigrationTarget;
 use super::filesystems::{IncomingFilesystems, mounts_to_take, why_devices_change};
 use super::inbox::Inbox;
+use super::page_streams::IncomingPages;
 use super::requirements::check_requirements;
 use super::restore::PreparedRestore;
 use super::stream::{SourceFailed, read_start, receive_all, respond};
@@ -31,15 +32,19 @@ use dray_proto::internal::{MigrateRequest, MigrateResponse, MigrateStart, migrat
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Status, Streaming};
 
-type Requests = Streaming<MigrateRequest>;
+/// What the source sends.
+struct Requests {
+    messages: Streaming<MigrateRequest>,
+    pages: IncomingPages,
+}
 
 /// Handles the stream from a migration source, provided that this node is prepared for the migration.
 pub(crate) async fn receive(
     target: MigrationTarget,
     source: NodeName,
-    mut requests: Requests,
+    mut messages: Streaming<MigrateRequest>,
 ) -> Result<ResponseStream<MigrateResponse>, Status> {
-    let (migration, start) = read_start(&mut requests).await?;
+    let (migration, start) = read_start(&mut messages).await?;
     let incoming = authorize(&target, migration, source).await?;
     let TaskDemand { needs, identity, .. } = match check_compatibility(&target, &incoming, &start) {
         Ok(demand) => demand,
@@ -48,6 +53,8 @@ pub(crate) async fn receive(
             return Err(Status::failed_precondition(format!("{error:#}")));
         }
     };
+    let pages = target.page_streams.expect(migration, &incoming.migration.peer);
+    let requests = Requests { messages, pages };
     let (responses, receiver) = mpsc::channel(4);
     tokio::spawn(async move {
         let (id, task) = (incoming.id.clone(), &incoming.migration.task);
@@ -154,10 +161,11 @@ async fn receive_and_restore(
         create_filesystems(machine, &task).map(|files| (task, files))
     };
     let (task, files) = target.lifecycle.run_tracked(&incoming.id, create).await?;
-    let inbox = Inbox::new(target, task, files);
+    let mut inbox = Inbox::new(target, task, files);
+    inbox.pre_restore.allow(incoming.migration.clone(), requests.pages);
 
     let mut clock = Stopwatch::start(Side::Target);
-    let received = receive_all(inbox, ready, requests, responses, &mut clock).await?;
+    let received = receive_all(inbox, ready, requests.messages, responses, &mut clock).await?;
     respond(responses, migrate_response::Message::Received(true)).await;
     target.machine.failpoint("target-received").await?;
     ready.restore(received, &mut clock).await?;

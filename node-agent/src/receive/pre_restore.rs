@@ -16,22 +16,24 @@ use container_checkpoint::verify;
 use container_network::OutgoingBuffer;
 use container_runtime::{Bundle, security_context};
 use dray_linux::process::on_own_thread;
-use dray_model::assignment::TaskAssignment;
+use dray_model::assignment::{MigrationAssignment, TaskAssignment};
 use dray_model::ids::InstanceId;
 use dray_model::spec::{MigrationEngine, Verification};
-use dray_proto::internal::{MigrateChunk, MigratePages};
+use dray_proto::internal::MigrateChunk;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::pinned::PinnedPaths;
 use super::MigrationTarget;
 use super::filesystems::with_permits;
+use super::page_streams::IncomingPages;
 use super::requirements::check_grown_memory;
 use crate::instance::{InstanceContainer, dump_dir, live};
 use crate::lifecycle::{connect, init_of};
 use crate::machine::Machine;
-use crate::transfer::{CHUNK_BYTES, STORE_QUEUE_CAPACITY, decode, decompress};
+use crate::transfer::{CHUNK_BYTES, Pages, STORE_QUEUE_CAPACITY, decompress};
 
 /// How many bytes of pages are written per check of the node's free memory. A task may grow during
 /// its migration, and its copy must not get a neighbor killed.
@@ -41,6 +43,8 @@ const ROOM_BYTES: u64 = 8 << 20;
 pub(crate) struct PreRestore {
     target: MigrationTarget,
     id: InstanceId,
+    /// `None` for a checkpoint, and once the pre-restore has begun.
+    migration: Option<(MigrationAssignment, IncomingPages)>,
     /// One for each container, if the task's mounts are the source's own.
     permits: Vec<PathBuf>,
     /// The containers that are being built.
@@ -52,13 +56,12 @@ pub(crate) struct PreRestore {
 
 enum Phase {
     Unused,
-    Building(mpsc::Sender<Command>, JoinHandle<Result<OutgoingBuffer>>),
+    Building { commands: mpsc::Sender<Command>, work: JoinHandle<Result<OutgoingBuffer>>, _cancel: DropGuard },
     Failed(String),
 }
 
 enum Command {
     Update(Update),
-    Pages(MigratePages),
     /// Replies once all earlier commands have succeeded.
     Barrier(oneshot::Sender<()>),
     Complete(TaskState),
@@ -71,6 +74,8 @@ struct Builder {
     containers: BTreeMap<ContainerNumber, Container>,
     permits: Vec<PathBuf>,
     verify: Verification,
+    /// Ends a wait for pages.
+    cancel: CancellationToken,
 }
 
 struct Container {
@@ -85,12 +90,17 @@ impl PreRestore {
         Self {
             target: target.clone(),
             id: id.clone(),
+            migration: None,
             permits,
             bundles: Vec::new(),
             partial_update: Vec::new(),
             phase: Phase::Unused,
             state: None,
         }
+    }
+
+    pub(super) fn allow(&mut self, migration: MigrationAssignment, pages: IncomingPages) {
+        self.migration = Some((migration, pages));
     }
 
     pub(super) fn is_used(&self) -> bool {
@@ -118,10 +128,6 @@ impl PreRestore {
         Ok(())
     }
 
-    pub(super) async fn pages(&mut self, pages: MigratePages) {
-        self.put(Command::Pages(pages)).await;
-    }
-
     /// Waits until all has been applied. Returns why the pre-restore has failed, if it has.
     pub(super) async fn drain(&mut self) -> Option<String> {
         let (done, applied) = oneshot::channel();
@@ -143,9 +149,7 @@ impl PreRestore {
     }
 
     fn begin(&mut self, first: Update) -> Result<()> {
-        let assignment = self.target.node.assignment();
-        let migration = assignment.migrations.values().find(|migration| migration.task.instance() == self.id);
-        let migration = migration.context("only a migration can have a pre-restore")?;
+        let (migration, pages) = self.migration.take().context("unexpected pre-restore")?;
         let template = &migration.task.template;
         let shares_processes = template.share_process_namespace && template.containers.len() > 1;
         ensure!(
@@ -155,6 +159,7 @@ impl PreRestore {
 
         let containers = Container::all(&self.target.machine, &migration.task, &first)?;
         self.bundles = containers.values().map(|container| container.bundle.clone()).collect();
+        let cancel = CancellationToken::new();
         let builder = Builder {
             machine: self.target.machine.clone(),
             runtime: Handle::current(),
@@ -162,13 +167,14 @@ impl PreRestore {
             containers,
             permits: self.permits.clone(),
             verify: migration.params.verify,
+            cancel: cancel.clone(),
         };
         let (commands, inbox) = mpsc::channel(STORE_QUEUE_CAPACITY);
         let work = self.target.lifecycle.workers.spawn(&self.id, move || {
             // An incomplete copy dies with its thread, which therefore can't be one of a pool.
-            on_own_thread(|| builder.run(&first, inbox))
+            on_own_thread(|| builder.run(&first, inbox, pages))
         });
-        self.phase = Phase::Building(commands, work);
+        self.phase = Phase::Building { commands, work, _cancel: cancel.drop_guard() };
         Ok(())
     }
 
@@ -186,7 +192,7 @@ impl PreRestore {
 
     /// A thread that has failed takes no more commands, and [`Self::join`] returns its error.
     async fn put(&self, command: Command) {
-        if let Phase::Building(commands, _) = &self.phase {
+        if let Phase::Building { commands, .. } = &self.phase {
             let _has_failed = commands.send(command).await;
         }
     }
@@ -195,7 +201,7 @@ impl PreRestore {
         match std::mem::replace(&mut self.phase, Phase::Unused) {
             Phase::Unused => bail!("no pre-restore has begun"),
             Phase::Failed(failure) => bail!(failure),
-            Phase::Building(commands, work) => {
+            Phase::Building { commands, work, _cancel } => {
                 drop(commands);
                 work.await.context("worker thread panicked")?
             }
@@ -240,7 +246,12 @@ impl Container {
 }
 
 impl Builder {
-    fn run(self, first: &Update, mut commands: mpsc::Receiver<Command>) -> Result<OutgoingBuffer> {
+    fn run(
+        self,
+        first: &Update,
+        mut commands: mpsc::Receiver<Command>,
+        mut stream: IncomingPages,
+    ) -> Result<OutgoingBuffer> {
         let _context = self.runtime.enter();
         let Self { machine, containers, .. } = &self;
 
@@ -260,20 +271,14 @@ impl Builder {
         let mut room_bytes = 0;
         while let Some(command) = commands.blocking_recv() {
             match command {
+                Command::Update(Update::Pages) => {
+                    self.write_series(&mut stream, &mut copy, &mut room_bytes)?
+                }
                 Command::Update(update) => {
                     if let Some(paths) = pinned.get_mut(&copy.selected()) {
                         paths.add(update.mapped_paths())?;
                     }
                     copy.apply(&update)?;
-                }
-                Command::Pages(message) => {
-                    let pages = decode(message)?;
-                    if room_bytes < pages.ranges.bytes() {
-                        check_grown_memory(machine, ROOM_BYTES)?;
-                        room_bytes = ROOM_BYTES;
-                    }
-                    room_bytes -= pages.ranges.bytes();
-                    copy.write(pages.process, &pages.ranges, &pages.data)?;
                 }
                 Command::Barrier(done) => {
                     pinned.values().try_for_each(PinnedPaths::ensure_unchanged)?;
@@ -286,6 +291,27 @@ impl Builder {
             }
         }
         bail!("the pre-restore was abandoned")
+    }
+
+    fn wait_for_pages(&self, stream: &mut IncomingPages) -> Result<Option<Pages>> {
+        self.runtime.block_on(self.cancel.run_until_cancelled(stream.next())).context("migration canceled")?
+    }
+
+    fn write_series(
+        &self,
+        stream: &mut IncomingPages,
+        copy: &mut Target,
+        room_bytes: &mut u64,
+    ) -> Result<()> {
+        while let Some(Pages { process, ranges, data }) = self.wait_for_pages(stream)? {
+            if *room_bytes < ranges.bytes() {
+                check_grown_memory(&self.machine, ROOM_BYTES)?;
+                *room_bytes = ROOM_BYTES;
+            }
+            *room_bytes -= ranges.bytes();
+            copy.write(process, &ranges, &data)?;
+        }
+        Ok(())
     }
 
     async fn connect(&self) -> Result<OutgoingBuffer> {

@@ -62,9 +62,6 @@ pub(crate) async fn receive_all(
             Some(Message::Chunk(chunk)) if chunk.archive == PRE_RESTORE_ARCHIVE => {
                 inbox.pre_restore.chunk(chunk).await?
             }
-            Some(Message::Pages(pages)) if inbox.pre_restore.is_used() => {
-                inbox.pre_restore.pages(pages).await
-            }
             Some(Message::Chunk(chunk)) => {
                 if chunk.archive == METADATA_ARCHIVE {
                     ready.on_source_frozen().await?;
@@ -82,6 +79,7 @@ pub(crate) async fn receive_all(
             Some(Message::Memfd(memfd)) => inbox.memory(StoreCommand::Memfd(memfd)).await?,
             Some(Message::Round(round)) => {
                 ready.on_precopy_round();
+                inbox.is_precopy = true;
                 let position = inbox.drain().await?;
                 inbox.flush();
                 let pre_restore_failure = inbox.pre_restore.drain().await;
@@ -90,6 +88,7 @@ pub(crate) async fn receive_all(
                 between_rounds = true;
             }
             Some(Message::Freezing(_)) => {
+                inbox.is_precopy = false;
                 ready.prepare_for_freeze(!inbox.pre_restore.is_used()).await;
                 respond(responses, migrate_response::Message::Ready(unix_us())).await;
             }

@@ -3,13 +3,10 @@
 //! sending.
 
 use super::accounting::{Invalidation, PageAccounting, ScannedProcess};
-use crate::transfer::{
-    CHUNK_BYTES, Outbox, OutboxItem, Pages, announce_memfd, container_and_pid, process_number, runs,
-};
+use super::batcher::PageBatcher;
+use crate::transfer::{Outbox, OutboxItem, announce_memfd, container_and_pid, process_number, runs};
 use anyhow::{Context as _, Result, anyhow, ensure};
-use container_checkpoint::dirty::{
-    DirtyPageTracker, MemfdScan, MemoryScan, PageBatch, PageReadError, read_pages,
-};
+use container_checkpoint::dirty::{DirtyPageTracker, MemfdScan, MemoryScan, PageReadError, read_pages};
 use container_checkpoint::pages::FIRST_MEMFD_NUMBER;
 use container_checkpoint::{ExcludedMemory, PAGE_BYTES, Ranges, Span};
 use dray_proto::internal::migrate_request::Message;
@@ -242,54 +239,6 @@ fn tracker_of(trackers: &mut BTreeMap<u32, DirtyPageTracker>, process: u32) -> R
     trackers
         .get_mut(&container_and_pid(process).0)
         .with_context(|| format!("process {process} belongs to no container"))
-}
-
-/// Batches the memory pages of one process into messages for the migration's target.
-pub(super) struct PageBatcher<'a> {
-    outbox: &'a Outbox,
-    process: u32,
-    ranges: Ranges,
-    data: Vec<u8>,
-}
-
-impl<'a> PageBatcher<'a> {
-    pub(super) fn new(outbox: &'a Outbox, process: u32) -> Self {
-        Self { outbox, process, ranges: Ranges::new(), data: Vec::new() }
-    }
-
-    pub(super) fn switch_to(&mut self, process: u32) -> Result<()> {
-        if process != self.process {
-            self.send()?;
-            self.process = process;
-        }
-        Ok(())
-    }
-
-    /// Adds memory pages to the current message, sending each message as it fills up.
-    pub(super) fn add(&mut self, batch: PageBatch<'_>) -> Result<()> {
-        let (mut address, mut bytes) = (batch.address, batch.bytes);
-        while !bytes.is_empty() {
-            let fitting = bytes.len().min(CHUNK_BYTES - self.data.len());
-            let (now, later) = bytes.split_at(fitting);
-            let end = address + fitting as u64;
-            self.ranges.insert(Span { start: address, end });
-            self.data.extend_from_slice(now);
-            (address, bytes) = (end, later);
-            if self.data.len() == CHUNK_BYTES {
-                self.send()?;
-            }
-        }
-        Ok(())
-    }
-
-    pub(super) fn send(&mut self) -> Result<()> {
-        if self.data.is_empty() {
-            return Ok(());
-        }
-        let ranges = std::mem::take(&mut self.ranges);
-        let data = std::mem::replace(&mut self.data, Vec::with_capacity(CHUNK_BYTES)).into();
-        self.outbox.put(OutboxItem::Pages(Pages { process: self.process, ranges, data }))
-    }
 }
 
 /// Splits a set of address ranges into parts that cover at most `bytes` bytes each.

@@ -27,7 +27,7 @@ use super::trees::FileSender;
 use super::{MigrationSource, stop_and_copy, thaw};
 use crate::instance::lift_io_limits;
 use crate::machine::{Machine, blocking};
-use crate::transfer::CHUNK_BYTES;
+use crate::transfer::{CHUNK_BYTES, PageStreamWriter};
 use agent_core::InstanceEvent;
 use agent_core::connections::ConnectionScaler;
 use agent_core::converge::{PrecopyController, PrecopyPolicy};
@@ -278,7 +278,15 @@ impl OutgoingTransfer<'_> {
                 if self.source.machine.failpoint_blocking("source-comparing-vdso").is_ok() {
                     source.set_target_vdso(&self.stream.target_vdso);
                 }
-                Ok(Engine::pre_restore(PreRestoreSender::new(*source, self.stream.outbox.clone()), fallback))
+
+                let migration = self.request.migration.as_ref().context("a checkpoint has no target")?;
+                let outbox = self.stream.outbox.clone();
+                match PageStreamWriter::open(&self.source.machine.credentials, migration, &outbox) {
+                    Ok(pages) => {
+                        Ok(Engine::pre_restore(PreRestoreSender::new(*source, outbox, pages), fallback))
+                    }
+                    Err(cause) => fallback.take(&cause),
+                }
             }
         }
     }

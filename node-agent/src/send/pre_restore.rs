@@ -9,19 +9,27 @@ use container_checkpoint::SharedNamespaces;
 use container_checkpoint::dirty::{DirtyTracking, PageBatch};
 use container_runtime::security_context;
 
-use super::memory::{PART_BYTES_MAX, PART_BYTES_MIN, PageBatcher};
+use super::batcher::{PageBatcher, PageRoute};
+use super::memory::{PART_BYTES_MAX, PART_BYTES_MIN};
 use super::task::DumpCandidate;
 use crate::machine::Machine;
-use crate::transfer::{Outbox, PRE_RESTORE_ARCHIVE};
+use crate::transfer::{Outbox, PRE_RESTORE_ARCHIVE, PageStreamWriter, Pages};
 
 pub(super) struct PreRestoreSender {
     pub(super) source: Source,
     outbox: Outbox,
+    stream: PageStreamWriter,
+}
+
+/// The route over the page stream.
+struct Series<'a> {
+    outbox: &'a Outbox,
+    stream: &'a mut PageStreamWriter,
+    has_begun: bool,
 }
 
 struct StreamSink<'a> {
-    outbox: &'a Outbox,
-    pages: PageBatcher<'a>,
+    pages: PageBatcher<Series<'a>>,
     allowance: &'a dyn Fn() -> u64,
     /// Fault injection, which `verify: contents` must detect.
     loses_pages: bool,
@@ -49,25 +57,31 @@ pub(super) fn open_source(machine: &Machine, candidate: &DumpCandidate) -> Resul
 }
 
 impl PreRestoreSender {
-    pub(super) fn new(source: Source, outbox: Outbox) -> Self {
-        Self { source, outbox }
+    pub(super) fn new(source: Source, outbox: Outbox, stream: PageStreamWriter) -> Self {
+        Self { source, outbox, stream }
     }
 
     pub(super) fn send_while(&mut self, part_bytes: u64, should_continue: &dyn Fn() -> bool) -> Result<()> {
         let allowance =
             || if should_continue() { part_bytes.clamp(PART_BYTES_MIN, PART_BYTES_MAX) } else { 0 };
-        let mut sink = StreamSink::new(&self.outbox, &allowance);
-        self.source.send(&mut sink)?;
-        sink.pages.send()
+        let mut sink = StreamSink::new(&self.outbox, &mut self.stream, &allowance);
+        self.source.send(&mut sink).and(sink.flush())?;
+        Ok(())
     }
 
     /// Sends the last round, and an encoded [`Update::Frozen`].
     pub(super) fn finish(&mut self, state: &[u8], loses_pages: bool) -> Result<()> {
         send_update(&self.outbox, state)?;
 
-        let mut sink = StreamSink { loses_pages, ..StreamSink::new(&self.outbox, &|| PART_BYTES_MAX) };
-        self.source.send_frozen(&mut sink)?;
-        sink.pages.send()
+        let mut sink = StreamSink::new(&self.outbox, &mut self.stream, &|| PART_BYTES_MAX);
+        sink.loses_pages = loses_pages;
+        let sent = self.source.send_frozen(&mut sink).and(sink.flush());
+
+        if self.stream.is_open() {
+            return Ok(sent?);
+        }
+        // Most likely the target has failed, and will say why. If not, this series never arrives.
+        send_update(&self.outbox, &Update::Pages.encode()?)
     }
 
     pub(super) fn abandon(&self) -> Result<()> {
@@ -75,16 +89,38 @@ impl PreRestoreSender {
     }
 }
 
+impl PageRoute for Series<'_> {
+    const BATCH_BYTES: usize = 256 << 10;
+
+    fn send(&mut self, pages: Pages) -> Result<()> {
+        if !std::mem::replace(&mut self.has_begun, true) {
+            send_update(self.outbox, &Update::Pages.encode()?)?;
+        }
+        self.stream.send(pages)
+    }
+}
+
 impl<'a> StreamSink<'a> {
-    fn new(outbox: &'a Outbox, allowance: &'a dyn Fn() -> u64) -> Self {
-        Self { outbox, pages: PageBatcher::new(outbox, 0), allowance, loses_pages: false }
+    fn new(outbox: &'a Outbox, stream: &'a mut PageStreamWriter, allowance: &'a dyn Fn() -> u64) -> Self {
+        let series = Series { outbox, stream, has_begun: false };
+        Self { pages: PageBatcher::new(series, 0), allowance, loses_pages: false }
+    }
+
+    /// Makes the target write all pages before it applies the next update.
+    fn flush(&mut self) -> Result<(), Error> {
+        self.pages.send().map_err(io::Error::other)?;
+        let series = &mut self.pages.route;
+        if std::mem::take(&mut series.has_begun) {
+            series.stream.end_series().map_err(io::Error::other)?;
+        }
+        Ok(())
     }
 }
 
 impl Sink for StreamSink<'_> {
     fn update(&mut self, update: &Update) -> Result<(), Error> {
-        self.pages.send().map_err(io::Error::other)?;
-        Ok(send_update(self.outbox, &update.encode()?).map_err(io::Error::other)?)
+        self.flush()?;
+        Ok(send_update(self.pages.route.outbox, &update.encode()?).map_err(io::Error::other)?)
     }
 
     fn pages(&mut self, owner: u32, pages: PageBatch<'_>) -> Result<(), Error> {
@@ -96,7 +132,7 @@ impl Sink for StreamSink<'_> {
     }
 
     fn allowance(&mut self) -> u64 {
-        (self.allowance)()
+        if self.pages.route.stream.is_open() { (self.allowance)() } else { 0 }
     }
 }
 

@@ -55,10 +55,21 @@ pub(crate) enum CodingError {
 
 /// Encodes memory pages as a migration message, compressing the data if that speeds up the transfer.
 pub(crate) fn encode(pages: Pages, choice: &mut AdaptiveCompression) -> MigratePages {
-    let runs = runs(&pages.ranges);
-    let checksum = checksum(pages.process, &runs, &pages.data);
+    let data = pages.data.clone();
+    let message = pack(pages, choice);
+    MigratePages { checksum: checksum(message.process, &message.runs, &data), ..message }
+}
+
+/// Like [`encode`], but without a checksum.
+pub(super) fn pack(pages: Pages, choice: &mut AdaptiveCompression) -> MigratePages {
     let (coding, data) = maybe_compress(pages.data, choice);
-    MigratePages { process: pages.process, runs, data, coding: coding.into(), checksum }
+    MigratePages {
+        process: pages.process,
+        runs: runs(&pages.ranges),
+        data,
+        coding: coding.into(),
+        checksum: 0,
+    }
 }
 
 /// Compresses data if that speeds up the transfer. Short data is left uncompressed, because it would be a
@@ -84,16 +95,23 @@ fn compress(data: &Bytes, choice: &mut AdaptiveCompression) -> Option<Bytes> {
 
 /// Decodes and validates the memory pages in a migration message.
 pub(crate) fn decode(message: MigratePages) -> Result<Pages, CodingError> {
+    let pages = unpack(&message)?;
+    let MigratePages { process, runs, checksum: expected, .. } = message;
+    if checksum(process, &runs, &pages.data) != expected {
+        return Err(CodingError::Checksum { process });
+    }
+    Ok(pages)
+}
+
+/// Reverses [`pack`].
+pub(super) fn unpack(message: &MigratePages) -> Result<Pages, CodingError> {
     let ranges = ranges(&message.runs)?;
     let wanted = ranges.bytes();
     let limit = usize::try_from(wanted).ok().filter(|bytes| *bytes <= CHUNK_BYTES);
     let limit = limit.ok_or(CodingError::TooLarge { bytes: wanted })?;
-    let data = decompress(message.coding, message.data, limit)?;
+    let data = decompress(message.coding, message.data.clone(), limit)?;
     if data.len() != limit {
         return Err(CodingError::Length { got: data.len(), wanted });
-    }
-    if checksum(message.process, &message.runs, &data) != message.checksum {
-        return Err(CodingError::Checksum { process: message.process });
     }
     Ok(Pages { process: message.process, ranges, data })
 }

@@ -22,7 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 /// Minimum number of bytes sent for one measurement of the bandwidth to a migration's target.
-const SAMPLE_BYTES: u64 = 4 << 20;
+pub(super) const SAMPLE_BYTES: u64 = 4 << 20;
 
 /// Data or a control message that is queued to be sent to a migration's target.
 #[derive(Debug)]
@@ -183,6 +183,22 @@ impl Outbox {
             () = self.cancel.cancelled() => bail!("transfer canceled"),
             sent = queue.send(item) => sent.ok().context("the target closed the stream"),
         }
+    }
+
+    /// Waits for `work`, unless the transfer is canceled first.
+    pub(super) fn block_on<T>(&self, work: impl Future<Output = T>) -> Result<T> {
+        self.runtime.block_on(self.cancel.run_until_cancelled(work)).context("transfer canceled")
+    }
+
+    /// Counts memory that bypasses the queue, and waits until the bandwidth limit allows it.
+    pub(super) fn admit_memory(&self, content_bytes: u64, link_bytes: u64) -> Result<()> {
+        let wait = self.pacer.take(link_bytes);
+        if !wait.is_zero() {
+            self.block_on(tokio::time::sleep(wait))?;
+        }
+        self.sent.content.fetch_add(content_bytes, Ordering::Relaxed);
+        self.sent.memory.fetch_add(link_bytes, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Removes the migration's bandwidth limit, because the task is frozen or must be frozen immediately, and

@@ -2,8 +2,10 @@
 
 use super::verifier::TrustChanges;
 use super::{Certificate, PeerError};
+use std::fmt;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -11,6 +13,10 @@ use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 use tonic::transport::server::Connected;
+
+// The protocols that a client can ask for (ALPN, RFC 7301).
+pub(crate) const HTTP_2: &[u8] = b"h2";
+pub(crate) const PAGE_STREAM: &[u8] = b"dray-pages";
 
 /// Who is at the other end of a connection. A server adds it to the extensions of each request.
 pub type PeerCertificate = Result<Arc<Certificate>, PeerError>;
@@ -34,6 +40,11 @@ impl Connection {
         &self.peer
     }
 
+    /// Returns whether the connection comes from [`super::Credentials::connect_page_stream`].
+    pub fn is_page_stream(&self) -> bool {
+        self.stream.get_ref().1.alpn_protocol() == Some(PAGE_STREAM)
+    }
+
     /// Fails only if the peer has already disconnected.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         self.stream.get_ref().0.get_ref().peer_addr()
@@ -54,6 +65,18 @@ impl Connection {
             None => {}
         }
         Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the peer's certificate is no longer trusted"))
+    }
+}
+
+impl AsFd for Connection {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.stream.get_ref().0.get_ref().as_fd()
+    }
+}
+
+impl fmt::Debug for Connection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Connection").field("peer_addr", &self.peer_addr()).finish_non_exhaustive()
     }
 }
 

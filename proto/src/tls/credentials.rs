@@ -1,6 +1,7 @@
 //! A process's certificate and private key, and whom it trusts. All but the key change while the process runs.
 
 use super::Certificate;
+use super::connection::{HTTP_2, PAGE_STREAM};
 use super::verifier::{Trust, Verifier};
 use crate::internal::Renewal;
 use dray_linux::file::replace_file_durably;
@@ -165,7 +166,7 @@ impl Credentials {
     }
 
     /// Sessions are never resumed, because that would skip the verifier.
-    pub(crate) fn client_config(&self) -> ClientConfig {
+    pub(crate) fn client_config(&self, protocol: &[u8]) -> ClientConfig {
         let builder =
             ClientConfig::builder().dangerous().with_custom_certificate_verifier(self.verifier.clone());
         let mut config = match self.certified() {
@@ -173,7 +174,7 @@ impl Credentials {
             None => builder.with_no_client_auth(),
         };
         config.resumption = Resumption::disabled();
-        config.alpn_protocols = vec![b"h2".to_vec()];
+        config.alpn_protocols = vec![protocol.to_vec()];
         config
     }
 
@@ -185,7 +186,7 @@ impl Credentials {
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        config.alpn_protocols = vec![HTTP_2.to_vec(), b"http/1.1".to_vec(), PAGE_STREAM.to_vec()];
         Ok(config)
     }
 

@@ -44,6 +44,8 @@ pub enum Update {
     Frozen(TaskState),
     /// The migration goes on with CRIU.
     Abandon,
+    /// Marks the place of pages that travel on another connection.
+    Pages,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

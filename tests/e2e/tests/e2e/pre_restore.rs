@@ -1,5 +1,8 @@
 //! Migrations that build the task's processes on the target while the task still runs.
 
+use std::fs::File;
+use std::process::Command;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster, with_handover};
@@ -12,6 +15,7 @@ use crate::migration::{RedisFixture, expect_phase};
 use crate::{THREE_NODES, TWO_NODES};
 
 const PRE_RESTORE: [&str; 2] = ["--engine", "prerestore"];
+const VERIFIED: [&str; 4] = ["--engine", "prerestore", "--verify", "contents"];
 const AUTO: [&str; 2] = ["--engine", "auto"];
 
 #[test]
@@ -25,6 +29,55 @@ fn kernel_objects_survive() -> Result<()> {
 fn task_may_change_until_the_freeze() -> Result<()> {
     with_script("pre-churn", include_str!("pre_restore/churn.py"), |cluster| {
         migrate_and_verify(cluster, migration_count(4)?)
+    })
+}
+
+#[test]
+fn ids_may_be_reused_before_the_freeze() -> Result<()> {
+    with_script("pre-reuse", include_str!("pre_restore/reuse.py"), |cluster| {
+        wait_for_step(cluster, "old")?;
+        let home = cluster.task(TASK)?.node;
+        let pids = cluster.processes_of(TASK)?.into_values().next().context("no container")?;
+        let namespace = File::open(format!("/proc/{}/ns/pid", pids[0]))?;
+
+        let pause = cluster.failpoint(&home, FaultPoint::SourceConverged, FaultAction::Pause)?;
+        let name = cluster.migrate_with(TASK, &other_node(cluster, &home)?, &VERIFIED)?;
+        pause.wait_reached()?;
+        resume(cluster)?;
+        wait_for_step(cluster, "free")?;
+
+        let rewind = ["--pid=/dev/stdin", "sh", "-c", "echo 1 >/proc/sys/kernel/ns_last_pid"];
+        ensure!(Command::new("nsenter").args(rewind).stdin(namespace).status()?.success());
+        resume(cluster)?;
+        wait_for_step(cluster, "new")?;
+        drop(pause);
+        expect_phase(&cluster.wait_for_migration(&name)?, "cleaned")
+    })
+}
+
+#[test]
+fn page_stream_may_end_at_any_time() -> Result<()> {
+    const SCRIPT: &str = "data = os.urandom(32 << 20); pause('migratable')\n";
+
+    let manifest = script_manifest(SCRIPT).replace("downtimeBudget: 5s", "bandwidth: 1Mi");
+    with_manifest("pre-stream", &manifest, |cluster| {
+        wait_for_step(cluster, "migratable")?;
+        let home = cluster.task(TASK)?.node;
+        let away = other_node(cluster, &home)?;
+
+        let cancel = |name: &str| cluster.ctl(&["cancel", name]).map(drop);
+        let kill_source = |_: &str| cluster.kill(&home).and_then(|()| cluster.up());
+        for fault in [&cancel as &dyn Fn(&str) -> Result<()>, &kill_source] {
+            let pause = cluster.failpoint(&away, FaultPoint::TargetBuilding, FaultAction::Pause)?;
+            let name = cluster.migrate_with(TASK, &away, &PRE_RESTORE)?;
+            pause.wait_reached()?;
+            drop(pause);
+
+            fault(&name)?;
+            expect_phase(&cluster.wait_for_migration(&name)?, "aborted")?;
+            cluster.wait_for_exit_on(&away, TASK)?;
+        }
+        Ok(())
     })
 }
 
@@ -205,8 +258,8 @@ fn failures_leave_the_task_intact() -> Result<()> {
             FaultPoint::TargetRestoring,
         ] {
             let _failing = cluster.failpoint(node_of(&scene, point), point, FaultAction::Fail)?;
-            let flags = [PRE_RESTORE, ["--verify", "contents"]].concat();
-            let name = cluster.migrate_with("redis-0", &scene.target, &flags)?;
+
+            let name = cluster.migrate_with("redis-0", &scene.target, &VERIFIED)?;
             expect_outcome(cluster, &scene, &name, "aborted").with_context(|| format!("{point:?}"))?;
         }
 
@@ -245,7 +298,7 @@ fn killed_agents_leave_the_task_intact() -> Result<()> {
 fn migrate_and_verify(cluster: &Cluster, count: usize) -> Result<()> {
     wait_for_step(cluster, "migratable")?;
     for number in 1..=count {
-        let arguments = ["migrate", TASK, "--wait", "--engine", "prerestore", "--verify", "contents"];
+        let arguments = [&["migrate", TASK, "--wait"][..], &VERIFIED].concat();
         cluster.ctl(&arguments).with_context(|| format!("migration {number}"))?;
     }
     Ok(())

@@ -51,7 +51,11 @@ impl Model {
                     self.discard(*owner, span, &mut script)?;
                 }
             }
-            Update::Begin { .. } | Update::Select(_) | Update::Frozen(_) | Update::Abandon => {
+            Update::Begin { .. }
+            | Update::Select(_)
+            | Update::Pages
+            | Update::Frozen(_)
+            | Update::Abandon => {
                 return Err(Error::Invalid("update"));
             }
         }

@@ -1,0 +1,74 @@
+//! Gathers pages into messages for a migration's target.
+
+use anyhow::Result;
+use bytes::BytesMut;
+use container_checkpoint::dirty::PageBatch;
+use container_checkpoint::{Ranges, Span};
+
+use crate::transfer::{CHUNK_BYTES, Outbox, OutboxItem, Pages};
+
+/// The way that pages take to the target.
+pub(super) trait PageRoute {
+    const BATCH_BYTES: usize;
+
+    fn send(&mut self, pages: Pages) -> Result<()>;
+}
+
+pub(super) struct PageBatcher<R> {
+    pub(super) route: R,
+    process: u32,
+    ranges: Ranges,
+    data: BytesMut,
+}
+
+impl PageRoute for &Outbox {
+    const BATCH_BYTES: usize = CHUNK_BYTES;
+
+    fn send(&mut self, pages: Pages) -> Result<()> {
+        self.put(OutboxItem::Pages(pages))
+    }
+}
+
+impl<R: PageRoute> PageBatcher<R> {
+    pub(super) fn new(route: R, process: u32) -> Self {
+        Self { route, process, ranges: Ranges::new(), data: BytesMut::new() }
+    }
+
+    pub(super) fn switch_to(&mut self, process: u32) -> Result<()> {
+        if process != self.process {
+            self.send()?;
+            self.process = process;
+        }
+        Ok(())
+    }
+
+    /// Sends each message as it fills up. The addresses of a process must ascend.
+    pub(super) fn add(&mut self, PageBatch { mut address, mut bytes }: PageBatch<'_>) -> Result<()> {
+        while !bytes.is_empty() {
+            let room = R::BATCH_BYTES - self.data.len();
+            let (now, later) = bytes.split_at(room.min(bytes.len()));
+            if self.data.capacity() - self.data.len() < now.len() {
+                // This reuses the buffer, once the earlier messages are gone.
+                self.data.reserve(room);
+            }
+
+            let end = address + now.len() as u64;
+            self.ranges.insert(Span { start: address, end });
+            self.data.extend_from_slice(now);
+            if now.len() == room {
+                self.send()?;
+            }
+            address = end;
+            bytes = later;
+        }
+        Ok(())
+    }
+
+    pub(super) fn send(&mut self) -> Result<()> {
+        if self.data.is_empty() {
+            return Ok(());
+        }
+        let ranges = std::mem::take(&mut self.ranges);
+        self.route.send(Pages { process: self.process, ranges, data: self.data.split().freeze() })
+    }
+}
