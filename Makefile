@@ -73,9 +73,9 @@ sim: ## ten thousand runs of the simulated cluster (SEEDS=N, FIRST=SEED for othe
 	cargo build --locked --release -p dray-sim
 	target/release/dray-sim --first $(or $(FIRST),1) --seeds $(or $(SEEDS),10000)
 
-soak: images caddy ## migrations of mixed workloads, each with a random fault (N=MIGRATIONS, FIRST=SEED); or UNATTENDED=MINUTES of failing machines
+soak: images caddy ## migrations of mixed workloads, each with a random fault (N=MIGRATIONS, FIRST=SEED, ENGINE=auto); or UNATTENDED=MINUTES of failing machines
 	cargo build --locked --release $(BINARIES)
-	target/release/dray-soak --migrations $(or $(N),50) --first $(or $(FIRST),1) $(if $(UNATTENDED),--unattended $(UNATTENDED))
+	target/release/dray-soak --engine $(or $(ENGINE),criu) --migrations $(or $(N),50) --first $(or $(FIRST),1) $(if $(UNATTENDED),--unattended $(UNATTENDED))
 
 fuzz: ## fuzz the parsers of untrusted input (MINUTES=N for each target, TARGETS=NAMES)
 	command -v cargo-fuzz >/dev/null || cargo install --locked --root $(TOOLS) cargo-fuzz

@@ -305,6 +305,7 @@ impl Builder {
     ) -> Result<()> {
         while let Some(Pages { process, ranges, data }) = self.wait_for_pages(stream)? {
             if *room_bytes < ranges.bytes() {
+                self.machine.failpoint_blocking("target-receiving-pages")?;
                 check_grown_memory(&self.machine, ROOM_BYTES)?;
                 *room_bytes = ROOM_BYTES;
             }

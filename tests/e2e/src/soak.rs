@@ -46,6 +46,8 @@ pub struct Soak {
     pub first_seed: u64,
     /// Number of migrations to run.
     pub migrations: u64,
+    /// The value of `clusterctl migrate --engine`.
+    pub engine: String,
     /// Directory that receives a subdirectory of logs for each failure.
     pub output_dir: PathBuf,
 }
@@ -82,7 +84,7 @@ impl Soak {
             started = true;
             while seed < end {
                 let step = SoakStep::from_seed(seed, &workloads.names(), &cluster.node_names());
-                let ended = run_step(cluster, &mut workloads, &step, tally);
+                let ended = run_step(cluster, &mut workloads, &step, &self.engine, tally);
                 seed += 1;
                 if let Err(error) = ended.with_context(|| step.to_string()) {
                     let dir = self.output_dir.join(format!("seed-{}", step.seed));
@@ -112,13 +114,15 @@ fn run_step(
     cluster: &Cluster,
     workloads: &mut SoakWorkloads,
     step: &SoakStep,
+    engine: &str,
     tally: &mut SoakResults,
 ) -> Result<()> {
     let source = cluster.wait_running(&step.task)?.node;
     let target = step.target(&source);
     let mut strike = FaultInjection::prepare(cluster, step, &source, &target)?;
     workloads.saturate_volume(cluster, &step.task, true)?;
-    let name = cluster.migrate_with(&step.task, &target, &["--verify", step.verification()])?;
+    let flags = ["--engine", engine, "--verify", step.verification()];
+    let name = cluster.migrate_with(&step.task, &target, &flags)?;
     let struck = strike.inject(&name)?;
     strike.heal()?;
     let migration = wait_for_migrations(cluster, &name)?;

@@ -30,6 +30,7 @@ pub struct SoakResults {
     /// The steps that failed their checks.
     pub failures: Vec<SoakFailure>,
     longest_freeze_us: u64,
+    pre_restored: u64,
 }
 
 impl SoakResults {
@@ -43,6 +44,7 @@ impl SoakResults {
         let count = self.counts.entry((fault, moment)).or_default();
         if migration.phase == "cleaned" {
             count.completed += 1;
+            self.pre_restored += u64::from(migration.engine == "prerestore");
             self.longest_freeze_us = self.longest_freeze_us.max(migration.freeze_us);
         } else {
             count.aborted += 1;
@@ -70,8 +72,9 @@ impl SoakResults {
         let Count { completed, aborted } = self.sum(None);
         let failed = self.failures.len();
         format!(
-            "{} migrations: {completed} completed, {aborted} safely aborted, {failed} failed checks",
-            self.total()
+            "{} migrations: {completed} completed ({} by pre-restore), {aborted} safely aborted, {failed} failed checks",
+            self.total(),
+            self.pre_restored
         )
     }
 

@@ -11,6 +11,7 @@ fn migrations_with_random_faults() -> Result<()> {
         name: "soak",
         first_seed: 1,
         migrations: short_or_full(3, 12),
+        engine: "criu".into(),
         output_dir: repository().join("target/soak"),
     };
     let tally = soak.run(&mut |_| {})?;

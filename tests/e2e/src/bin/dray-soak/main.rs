@@ -29,6 +29,9 @@ struct Arguments {
     /// Seed of the first migration; each later migration uses the next seed
     #[arg(long, default_value_t = 1)]
     first: u64,
+    /// Engine of the migrations
+    #[arg(long, default_value = "criu", value_parser = ["auto", "criu", "prerestore"])]
+    engine: String,
     /// Directory for the totals and the logs of failed migrations
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
@@ -66,6 +69,7 @@ fn run(arguments: &Arguments) -> Result<()> {
         name,
         first_seed: arguments.first,
         migrations: arguments.migrations,
+        engine: arguments.engine.clone(),
         output_dir: keep.clone(),
     };
     let terminal = std::io::stderr().is_terminal();
