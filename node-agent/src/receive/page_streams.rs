@@ -48,10 +48,13 @@ impl PageStreams {
         };
         let (stream, migration) = PageStreamReader::accept(connection).await?;
 
-        let waiting = self.0.lock().remove(&(migration, source.clone()));
-        let waiting = waiting.with_context(|| format!("{source} is not the source of {migration}"))?;
-        let _has_ended = waiting.send(stream);
+        let _has_ended = self.claim(migration, &source)?.send(stream);
         Ok(())
+    }
+
+    fn claim(&self, migration: MigrationId, source: &NodeName) -> Result<oneshot::Sender<PageStreamReader>> {
+        let waiting = self.0.lock().remove(&(migration, source.clone()));
+        waiting.with_context(|| format!("{source} is not the source of {migration}"))
     }
 }
 
@@ -65,5 +68,22 @@ impl IncomingPages {
                 .insert(timeout(STALL_TIMEOUT, &mut self.arrival).await.context("no page stream")??),
         };
         stream.next().await.context("the page stream has failed")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_source_gets_one_stream() {
+        let [source, other] = ["node-1", "node-2"].map(|name| name.parse::<NodeName>().unwrap());
+        let streams = PageStreams::default();
+        let _incoming = streams.expect(MigrationId(1), &source);
+
+        assert!(streams.claim(MigrationId(1), &other).is_err());
+        assert!(streams.claim(MigrationId(2), &source).is_err());
+        assert!(streams.claim(MigrationId(1), &source).is_ok());
+        assert!(streams.claim(MigrationId(1), &source).is_err());
     }
 }
