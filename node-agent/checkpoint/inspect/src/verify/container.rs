@@ -3,10 +3,9 @@
 
 use crate::proc::ProcDir;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::os::fd::OwnedFd;
-use std::panic::resume_unwind;
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
 use rustix::fs::{FileType, Stat};
 
@@ -176,11 +175,4 @@ pub(super) fn inspect_each<T: Sync, R: Send>(
         .into_iter()
         .map(merge)
         .collect())
-}
-
-/// Runs `work` on a temporary thread, so that `work` may change the thread's namespaces or capabilities.
-pub(super) fn on_own_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-    thread::scope(|scope| {
-        thread::Builder::new().spawn_scoped(scope, work)?.join().unwrap_or_else(|panic| resume_unwind(panic))
-    })
 }

@@ -20,7 +20,7 @@ use rustix::net::{connect, connect_unspec, getsockname};
 use rustix::process::Pid;
 use rustix::thread::{CapabilitySet, CpuSet, capabilities, sched_setaffinity, set_capabilities};
 
-use super::container::{Container, on_own_thread};
+use super::container::Container;
 use super::inspect::namespaces::{LINK, directory};
 use super::inspect::process::{COREDUMP_FILTER, LIMITS};
 use super::inspect::sockets::ERROR;
@@ -30,6 +30,7 @@ use super::{Row, ipc, multicast, options, timers};
 use crate::proc::{Fields, ProcDir};
 use checkpoint_process::inject::inject_syscalls;
 use checkpoint_process::sys::sched;
+use dray_linux::process::on_own_thread;
 
 /// The first error from reapplying state that CRIU lost, per category of state and per process, thread or
 /// descriptor.

@@ -13,8 +13,6 @@
 //! Most rechecked pages are unchanged, so they are compared with checksums of what was sent
 //! ([`super::page_checksums`]).
 
-use super::read::is_process_gone;
-
 use std::collections::VecDeque;
 use std::fs;
 use std::path::Path;
@@ -23,6 +21,8 @@ use std::time::{Duration, Instant};
 use checkpoint_process::kernel::KernelThread;
 use checkpoint_process::ranges::Ranges;
 use dray_linux::process::descriptors;
+
+use super::read::is_process_gone;
 
 /// The longest that a direct I/O read is expected to take.
 pub(super) const DIRECT_READ_MAX: Duration = Duration::from_secs(2);
