@@ -54,8 +54,8 @@ fn boot_id(cluster: &VmCluster, number: usize) -> Result<String> {
 fn reboots_in_turn(lab: &mut VmTestEnv) -> Result<String> {
     let cluster = &lab.cluster;
     for image in promise::IMAGES {
-        // A machine that is copying the previous image may be too slow for the clocks of the idle ones.
-        let import = || cluster.as_admin(&format!("image import {MOUNT}/images/{image}.tar")).map(drop);
+        // A machine that unpacks an image is too slow for the clocks of the idle ones, such as the admin's.
+        let import = || cluster.ctl(&format!("image import {MOUNT}/images/{image}.tar")).map(drop);
         wait::until_ok(&format!("{image} to be imported"), 2 * LONG_TIMEOUT, import)?;
     }
     let boot_ids = || (1..=3).map(|number| boot_id(cluster, number)).collect::<Result<Vec<_>>>();
