@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
@@ -251,17 +252,22 @@ fn failures_leave_the_task_intact() -> Result<()> {
     with_cluster("pre-failures", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "20s"))?;
 
-        for point in [
-            FaultPoint::TargetBuilding,
-            FaultPoint::SourceDumping,
-            FaultPoint::SourceTrackingPages,
-            FaultPoint::TargetRestoring,
-        ] {
+        for point in [FaultPoint::TargetBuilding, FaultPoint::SourceDumping, FaultPoint::TargetRestoring] {
             let _failing = cluster.failpoint(node_of(&scene, point), point, FaultAction::Fail)?;
 
             let name = cluster.migrate_with("redis-0", &scene.target, &VERIFIED)?;
             expect_outcome(cluster, &scene, &name, "aborted").with_context(|| format!("{point:?}"))?;
         }
+
+        // The freeze can only lose a page that has changed since the last round.
+        let losing = cluster.failpoint(&scene.source, FaultPoint::SourceTrackingPages, FaultAction::Fail)?;
+        let pause = cluster.failpoint(&scene.source, FaultPoint::SourceConverged, FaultAction::Pause)?;
+        let name = cluster.migrate_with("redis-0", &scene.target, &VERIFIED)?;
+        pause.wait_reached()?;
+        scene.client.wait_for_progress(Duration::from_secs(30))?;
+        drop(pause);
+        expect_outcome(cluster, &scene, &name, "aborted")?;
+        drop(losing);
 
         for point in [FaultPoint::TargetJoining, FaultPoint::TargetRestored] {
             let name = interrupt(cluster, &scene, point, || {
