@@ -5,6 +5,8 @@ usage: ADDRESS HOST CA_PEM WEBSOCKETS WORKERS MINIMUM_REQUESTS
 
 import asyncio, json, resource, ssl, sys, time
 
+TIMEOUT_S = 120
+
 address, host, ca, websockets, workers, minimum = *sys.argv[1:4], *map(int, sys.argv[4:])
 tls, stop = ssl.create_default_context(cadata=ca), asyncio.Event()
 result = {"requests": 0, "messages": 0, "failures": [], "longest_ms": 0}
@@ -12,13 +14,13 @@ resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))
 
 
 def connect():
-    return asyncio.open_connection(address, 443, ssl=tls, server_hostname=host)
+    return asyncio.open_connection(address, 443, ssl=tls, server_hostname=host, ssl_handshake_timeout=TIMEOUT_S)
 
 
 async def timed(kind, exchange):
     started = time.monotonic()
     try:
-        await asyncio.wait_for(exchange, 120)
+        await asyncio.wait_for(exchange, TIMEOUT_S)
         result[kind] += 1
         return True
     except Exception as error:
