@@ -98,6 +98,7 @@ pub mod code {
     /// Loads a map reference into a register. Must be followed by an all-zero instruction word.
     pub const MAP: u8 = 0x18;
     pub const ADD: u8 = 0x07;
+    pub const AND: u8 = 0x57;
     pub const LOAD: u8 = 0x79;
     pub const LOAD_INT: u8 = 0x61;
     pub const LOAD_SHORT: u8 = 0x69;

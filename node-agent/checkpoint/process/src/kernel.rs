@@ -17,9 +17,10 @@ use procfs::process::Process;
 
 pub use aio::AioRequests;
 use dray_linux::bpf::IteratorScope;
+pub use memory::read_kernel;
 use memory::{Address, Programs};
 pub use semaphores::{SemaphoreAdjustment, UndoList};
-pub use structs::{KernelStruct, read_kernel};
+pub use structs::KernelStruct;
 
 /// A thread's `task_struct`.
 #[derive(Debug, Clone, Copy)]

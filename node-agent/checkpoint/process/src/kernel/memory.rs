@@ -5,11 +5,19 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::OnceLock;
 
 use crate::vmas::btf::BtfTypes;
-use dray_linux::bpf::code::{ADD, CALL, EXIT, IF_EQUAL, LOAD, MAP, MOVE, SET, STORE};
+use dray_linux::bpf::code::{ADD, AND, CALL, EXIT, IF_EQUAL, LOAD, MAP, MOVE, SET, STORE};
 use dray_linux::bpf::{self, IteratorScope, Kind, Map, insn};
 
 pub(super) const POINTER_BYTES: u64 = 8;
-pub(super) const PROBE_READ_KERNEL: i32 = 113;
+
+/// One read. It has a length and an address on the way in, and an error and the bytes on the way out.
+type Block = [u64; 32];
+const BLOCK_DATA_BYTES: usize = size_of::<Block>() - size_of::<u64>();
+
+/// How many blocks each program reads. The kernel copies all of them in and out, so short reads have
+/// programs of their own. The last one's blocks fill a page.
+const BLOCK_COUNTS: [usize; 4] = [1, 4, 10, BLOCKS_MAX];
+const BLOCKS_MAX: usize = 16;
 
 /// The register that points to the end of a BPF program's stack.
 const STACK: u8 = 10;
@@ -19,8 +27,20 @@ const STACK: u8 = 10;
 pub(super) struct Address(pub(super) u64);
 
 pub(super) struct Programs {
-    read_word: OwnedFd,
+    /// One for each of the [`BLOCK_COUNTS`].
+    read: Vec<OwnedFd>,
     list_tasks: OwnedFd,
+}
+
+/// Reads kernel memory. A bad address causes an error.
+pub fn read_kernel(address: u64, length: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; length];
+    let mut next = Address(address);
+    for part in bytes.chunks_mut(BLOCKS_MAX * BLOCK_DATA_BYTES) {
+        next.read_into(part)?;
+        next = next.plus(part.len() as u64);
+    }
+    Ok(bytes)
 }
 
 impl Address {
@@ -54,19 +74,30 @@ impl Address {
         self.read().map(u32::from_ne_bytes)
     }
 
-    /// Reads an aligned value of up to eight bytes.
     pub(super) fn read<const N: usize>(self) -> io::Result<[u8; N]> {
-        let within = self.0 % POINTER_BYTES;
-        let mut context = [self.0 - within, 0];
-        bpf::call(Programs::get()?.read_word.as_fd(), &mut context)?;
+        let mut bytes = [0; N];
+        self.read_into(&mut bytes)?;
+        Ok(bytes)
+    }
 
-        let [word, error] = context;
-        if error != 0 {
-            return Err(io::Error::other("failed to read a struct of the kernel"));
+    /// Reads up to [`BLOCKS_MAX`] blocks with one system call.
+    fn read_into(self, bytes: &mut [u8]) -> io::Result<()> {
+        let fitting = BLOCK_COUNTS.partition_point(|count| count * BLOCK_DATA_BYTES < bytes.len());
+        let blocks = &mut [Block::default(); BLOCKS_MAX][..BLOCK_COUNTS[fitting]];
+        for (index, part) in bytes.chunks(BLOCK_DATA_BYTES).enumerate() {
+            blocks[index][0] = part.len() as u64;
+            blocks[index][1] = self.plus((index * BLOCK_DATA_BYTES) as u64).0;
         }
 
-        let bytes = (word >> (within * 8)).to_le_bytes();
-        Ok(std::array::from_fn(|index| bytes[index]))
+        bpf::call(Programs::get()?.read[fitting].as_fd(), blocks.as_flattened_mut())?;
+
+        for (part, [error, words @ ..]) in bytes.chunks_mut(BLOCK_DATA_BYTES).zip(blocks) {
+            if *error != 0 {
+                return Err(io::Error::other("failed to read a struct of the kernel"));
+            }
+            part.copy_from_slice(&words.map(u64::to_ne_bytes).as_flattened()[..part.len()]);
+        }
+        Ok(())
     }
 
     /// Sums the per-CPU counter at this address.
@@ -98,8 +129,9 @@ impl Programs {
         let iterator = BtfTypes::of_kernel().and_then(|types| types.function("bpf_iter_task"));
         let iterator = iterator.ok_or(io::ErrorKind::Unsupported)?;
 
+        let read = BLOCK_COUNTS.iter().map(|blocks| bpf::load_callable(&read_program(*blocks)));
         Ok(Self {
-            read_word: bpf::load_callable(&read_word_program())?,
+            read: read.collect::<io::Result<_>>()?,
             list_tasks: bpf::load(&list_tasks_program(), iterator)?,
         })
     }
@@ -150,21 +182,35 @@ fn per_cpu_offsets() -> io::Result<Vec<u64>> {
     }
 }
 
-/// `context[1] = probe_read_kernel(&word, 8, context[0]); context[0] = word`
-fn read_word_program() -> Vec<u64> {
-    vec![
-        insn(MOVE, 6, 1, 0, 0),
-        insn(MOVE, 1, STACK, 0, 0),
-        insn(ADD, 1, 0, 0, -8),
-        insn(SET, 2, 0, 0, 8),
-        insn(LOAD, 3, 6, 0, 0),
-        insn(CALL, 0, 0, 0, PROBE_READ_KERNEL),
-        insn(STORE, 6, 0, 8, 0),
-        insn(LOAD, 1, STACK, -8, 0),
-        insn(STORE, 6, 1, 0, 0),
-        insn(SET, 0, 0, 0, 0),
-        insn(EXIT, 0, 0, 0, 0),
-    ]
+/// For each block: `block[0] = probe_read_kernel(stack, block[0], block[1]); block[1..] = stack`
+///
+/// Only the newest kernels let the helper write to the context directly.
+fn read_program(blocks: usize) -> Vec<u64> {
+    const PROBE_READ_KERNEL: i32 = 113;
+    const BLOCK_BYTES: i16 = 256;
+    let words = || (0..BLOCK_BYTES).step_by(size_of::<u64>());
+
+    // For a variable length, the verifier wants the stack initialized.
+    let mut program = vec![insn(MOVE, 6, 1, 0, 0), insn(SET, 1, 0, 0, 0)];
+    program.extend(words().map(|word| insn(STORE, STACK, 1, word - BLOCK_BYTES, 0)));
+
+    for block in (0..).step_by(size_of::<Block>()).take(blocks) {
+        program.extend([
+            insn(MOVE, 1, STACK, 0, 0),
+            insn(ADD, 1, 0, 0, (-BLOCK_BYTES).into()),
+            insn(LOAD, 2, 6, block, 0),
+            insn(AND, 2, 0, 0, (BLOCK_BYTES - 1).into()),
+            insn(LOAD, 3, 6, block + 8, 0),
+            insn(CALL, 0, 0, 0, PROBE_READ_KERNEL),
+            insn(STORE, 6, 0, block, 0),
+        ]);
+        for (from, to) in words().zip(words().skip(1)) {
+            program.extend([insn(LOAD, 1, STACK, from - BLOCK_BYTES, 0), insn(STORE, 6, 1, block + to, 0)]);
+        }
+    }
+
+    program.extend([insn(SET, 0, 0, 0, 0), insn(EXIT, 0, 0, 0, 0)]);
+    program
 }
 
 /// `context[1] = map; context[0] = map_lookup_percpu_elem(map, &zero, context[0])`

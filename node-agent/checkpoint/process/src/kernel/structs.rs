@@ -2,13 +2,9 @@
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
-use std::os::fd::{AsFd, OwnedFd};
 use std::sync::OnceLock;
 
-use dray_linux::bpf::code::{ADD, CALL, EXIT, IF_ABOVE, LOAD, MOVE, SET, STORE};
-use dray_linux::bpf::{self, insn};
-
-use super::memory::{PROBE_READ_KERNEL, cached};
+use super::memory::{cached, read_kernel};
 use crate::vmas::btf::layout::{self, Layout, Member};
 
 /// The structs that can be read. The whole BTF would take megabytes of memory.
@@ -20,49 +16,12 @@ const STRUCTS: &str = "\
     sock_fprog_kern sock_reuseport socket super_block task_exec_state task_struct tcp_sock timerfd_ctx \
     unix_address unix_sock uts_namespace";
 
-/// The most that one call reads. With its two arguments, that is one page.
-const CHUNK_BYTES: u16 = 4080;
-
-/// The kernel copies a program's whole buffer in and out, so short reads have programs of their own.
-const CAPACITIES: [u16; 3] = [240, 1008, CHUNK_BYTES];
-
 /// A copy of one of the kernel's structs. Members are named as in C, such as `pending.signal`. One
 /// that this kernel lacks causes [`ErrorKind::Unsupported`].
 pub struct KernelStruct {
     layout: &'static Layout,
     address: u64,
     bytes: Vec<u8>,
-}
-
-struct Reader {
-    /// One for each of the [`CAPACITIES`].
-    programs: Vec<OwnedFd>,
-    layouts: HashMap<&'static str, Layout>,
-}
-
-/// Reads kernel memory. A bad address causes an error.
-pub fn read_kernel(mut address: u64, length: usize) -> io::Result<Vec<u8>> {
-    let programs = &Reader::get()?.programs;
-
-    let mut bytes = Vec::with_capacity(length);
-    let mut context = [0; 2 + CHUNK_BYTES as usize / 8];
-    while bytes.len() < length {
-        let wanted = (length - bytes.len()).min(CHUNK_BYTES.into());
-        context[0] = address;
-        context[1] = wanted as u64;
-        let fitting = CAPACITIES.partition_point(|capacity| usize::from(*capacity) < wanted);
-        let words = 2 + usize::from(CAPACITIES[fitting]) / 8;
-        bpf::call(programs[fitting].as_fd(), &mut context[..words])?;
-        if context[1] != 0 {
-            return Err(io::Error::other("failed to read a struct of the kernel"));
-        }
-
-        bytes.extend(context[2..][..wanted.div_ceil(8)].iter().flat_map(|word| word.to_ne_bytes()));
-        address = address.wrapping_add(wanted as u64);
-    }
-
-    bytes.truncate(length);
-    Ok(bytes)
 }
 
 impl KernelStruct {
@@ -140,23 +99,19 @@ impl KernelStruct {
     }
 }
 
-impl Reader {
-    fn get() -> io::Result<&'static Self> {
-        static READER: OnceLock<Reader> = OnceLock::new();
-        cached(&READER, Self::load).map_err(|cause| io::Error::new(ErrorKind::Unsupported, cause))
-    }
+fn layout(name: &str) -> io::Result<&'static Layout> {
+    static LAYOUTS: OnceLock<HashMap<&str, Layout>> = OnceLock::new();
 
-    fn load() -> io::Result<Self> {
-        let names: Vec<_> = STRUCTS.split_ascii_whitespace().collect();
-        let btf = std::fs::read("/sys/kernel/btf/vmlinux")?;
-        let layouts = layout::parse(&btf, &names).ok_or(ErrorKind::InvalidData)?;
-        let programs = CAPACITIES.iter().map(|capacity| bpf::load_callable(&program(*capacity)));
-        Ok(Self { programs: programs.collect::<io::Result<_>>()?, layouts })
-    }
+    let layouts = cached(&LAYOUTS, read_layouts).map_err(|cause| {
+        io::Error::new(ErrorKind::Unsupported, format!("failed to read the kernel's BTF: {cause}"))
+    })?;
+    layouts.get(name).ok_or_else(|| lacks(name, "*"))
 }
 
-fn layout(name: &str) -> io::Result<&'static Layout> {
-    Reader::get()?.layouts.get(name).ok_or_else(|| lacks(name, "*"))
+fn read_layouts() -> io::Result<HashMap<&'static str, Layout>> {
+    let names: Vec<_> = STRUCTS.split_ascii_whitespace().collect();
+    let btf = std::fs::read("/sys/kernel/btf/vmlinux")?;
+    Ok(layout::parse(&btf, &names).ok_or(ErrorKind::InvalidData)?)
 }
 
 fn member(layout: &Layout, path: &str) -> io::Result<Member> {
@@ -165,22 +120,6 @@ fn member(layout: &Layout, path: &str) -> io::Result<Member> {
 
 fn lacks(name: &str, path: &str) -> io::Error {
     io::Error::new(ErrorKind::Unsupported, format!("unsupported kernel: its BTF lacks {name}.{path}"))
-}
-
-/// `if (context[1] <= capacity) context[1] = probe_read_kernel(&context[2], context[1], context[0])`
-fn program(capacity: u16) -> [u64; 10] {
-    [
-        insn(MOVE, 6, 1, 0, 0),
-        insn(LOAD, 2, 6, 8, 0),
-        insn(SET, 3, 0, 0, capacity.into()),
-        insn(IF_ABOVE, 2, 3, 4, 0),
-        insn(ADD, 1, 0, 0, 16),
-        insn(LOAD, 3, 6, 0, 0),
-        insn(CALL, 0, 0, 0, PROBE_READ_KERNEL),
-        insn(STORE, 6, 0, 8, 0),
-        insn(SET, 0, 0, 0, 0),
-        insn(EXIT, 0, 0, 0, 0),
-    ]
 }
 
 #[cfg(test)]
@@ -199,5 +138,17 @@ mod tests {
         assert!(task.list("pending.list", "sigqueue", "list").unwrap().is_empty());
         assert_eq!(task.is_set("nonsense").unwrap_err().kind(), ErrorKind::Unsupported);
         assert!(read_kernel(8, 8).is_err());
+    }
+
+    #[test]
+    fn reads_of_every_length_agree() {
+        let task = KernelThread::get(nix::unistd::gettid().as_raw()).unwrap().read().unwrap();
+        let constants: u64 =
+            task.follow("mm", "mm_struct").unwrap().follow("exe_file", "file").unwrap().get("f_op").unwrap();
+        let bytewise: Vec<u8> = (0..5000).flat_map(|at| read_kernel(constants + at, 1).unwrap()).collect();
+
+        for length in 0..bytewise.len() {
+            assert_eq!(read_kernel(constants, length).unwrap(), bytewise[..length]);
+        }
     }
 }
