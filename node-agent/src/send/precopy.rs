@@ -23,7 +23,7 @@ use agent_core::connections::ConnectionScaler;
 use agent_core::converge::{
     FileMeasurement, PrecopyAction, PrecopyController, PrecopyDecision, RoundMeasurement,
 };
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use checkpoint_prerestore::Unsupported;
 use container_checkpoint::preflight::ObjectCounts;
 use dray_model::assignment::MigrationAssignment;
@@ -254,7 +254,7 @@ impl Precopy {
         }
         self.trees.send_while(&should_continue)?;
         // Wait until the target has stored the pages that were sent on the parallel streams.
-        self.block_on(self.stream.flush(number))??;
+        self.stream.outbox.block_on(self.stream.flush(number))??;
         let late_at = Some(until).filter(|_| self.converge.cancels_on_timeout());
         if late_at.is_some_and(|late_at| Instant::now() >= late_at) {
             return self.on_timeout(state);
@@ -286,12 +286,6 @@ impl Precopy {
         self.wait_stored(round, None).map(drop)
     }
 
-    /// Waits for `work`, and fails if the transfer is canceled first. The stream is not used after that, so
-    /// `work` need not be cancel-safe.
-    fn block_on<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        Handle::current().block_on(self.cancel.run_until_cancelled(work)).context("transfer canceled")
-    }
-
     /// Handles a timeout in the middle of a pre-copy round. Fails unless pre-copy had converged, in which
     /// case the remaining data is small enough to send during the freeze.
     fn on_timeout(&self, state: &RoundState) -> Result<()> {
@@ -308,7 +302,7 @@ impl Precopy {
     /// if `deadline` passes first.
     fn wait_stored(&mut self, number: u32, deadline: Option<Instant>) -> Result<bool> {
         let mut assignment = self.source.node.watch_assignment();
-        let stored = self.block_on(async {
+        let stored = self.stream.outbox.block_on(async {
             let mut stored = std::pin::pin!(self.stream.stored());
             loop {
                 tokio::select! {
@@ -339,7 +333,7 @@ impl Precopy {
             return Ok(());
         }
         let mut assignment = self.source.node.watch_assignment();
-        self.block_on(tokio::time::timeout(pause, assignment.changed())).map(drop)
+        self.stream.outbox.block_on(tokio::time::timeout(pause, assignment.changed())).map(drop)
     }
 
     fn migration_id(&self) -> Option<MigrationId> {

@@ -185,8 +185,9 @@ impl Outbox {
         }
     }
 
-    /// Waits for `work`, unless the transfer is canceled first.
-    pub(super) fn block_on<T>(&self, work: impl Future<Output = T>) -> Result<T> {
+    /// Waits for `work`, unless the transfer is canceled first. The stream isn't used after that, so
+    /// `work` need not be cancel-safe.
+    pub(crate) fn block_on<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         self.runtime.block_on(self.cancel.run_until_cancelled(work)).context("transfer canceled")
     }
 
