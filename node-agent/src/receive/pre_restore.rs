@@ -172,7 +172,7 @@ impl PreRestore {
         let (commands, inbox) = mpsc::channel(STORE_QUEUE_CAPACITY);
         let work = self.target.lifecycle.workers.spawn(&self.id, move || {
             // An incomplete copy dies with its thread, which therefore can't be one of a pool.
-            on_own_thread(|| builder.run(&first, inbox, pages))
+            on_own_thread(|| builder.run(&first, inbox, pages))?
         });
         self.phase = Phase::Building { commands, work, _cancel: cancel.drop_guard() };
         Ok(())

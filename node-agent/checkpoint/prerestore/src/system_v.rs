@@ -136,5 +136,5 @@ fn in_namespace_of<T: Send>(pid: i32, work: impl FnOnce() -> io::Result<T> + Sen
     on_own_thread(|| {
         setns(namespace, CloneFlags::CLONE_NEWIPC)?;
         work()
-    })
+    })?
 }

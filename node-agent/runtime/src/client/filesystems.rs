@@ -53,7 +53,8 @@ impl Runtime {
         writable_dir: &Path,
     ) -> Result<(), CreateError> {
         let original = Bundle { writable_dir: writable_dir.to_owned(), ..bundle.clone() };
-        let mounts = on_own_thread(|| clone_mounts_of(owner, &mount_points(&original)))?;
+        let mounts = on_own_thread(|| clone_mounts_of(owner, &mount_points(&original)))
+            .context("start a thread")??;
 
         create_dir(&bundle.writable_dir, 0o700)?;
         let image = original.writable_layer().image();
@@ -191,7 +192,7 @@ fn open_writable_layer(bundle: &Bundle) -> Result<(), CreateError> {
 
 /// Mounts an overlay on a thread of its own, whose directory, credentials and namespace that changes.
 fn create_overlay(bundle: &Bundle, userns: Option<&OwnedFd>) -> Result<OwnedFd, RootfsError> {
-    on_own_thread(|| rootfs::overlay(bundle, userns.map(AsFd::as_fd)))
+    on_own_thread(|| rootfs::overlay(bundle, userns.map(AsFd::as_fd))).context("start a thread")?
 }
 
 fn mount_points(bundle: &Bundle) -> Vec<PathBuf> {

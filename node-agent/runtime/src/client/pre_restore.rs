@@ -41,7 +41,7 @@ impl Runtime {
             return Ok(());
         }
 
-        on_own_thread(|| enter_and_attach(init, &volumes))
+        on_own_thread(|| enter_and_attach(init, &volumes))?
     }
 
     /// Kills what a pre-restore has built. CRIU can then restore the container.

@@ -126,7 +126,7 @@ pub(super) fn reapply_all(
         each(Row::UnreadEvents, &mut |fact| read_all_but(0, &container.fetch(fact.subject)?.into()));
         each(Row::UnreadEvents, &mut |fact| overflow(&container.fetch(fact.subject)?.into(), scratch));
         Ok(failures)
-    })
+    })?
 }
 
 /// Finds the restored file descriptor or thread that a recorded property belongs to. Caches the last

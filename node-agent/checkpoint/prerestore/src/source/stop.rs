@@ -47,7 +47,7 @@ impl StoppedThreads {
         };
 
         // The kernel releases all tracees when their tracer's thread exits.
-        Ok(Self { registers: on_own_thread(|| stopper.run(freezer))?, exec_lock })
+        Ok(Self { registers: on_own_thread(|| stopper.run(freezer))??, exec_lock })
     }
 
     pub(super) fn registers(&self, tid: i32) -> Result<Registers> {
