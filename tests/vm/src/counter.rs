@@ -49,6 +49,13 @@ impl GuestCounter {
     }
 }
 
+impl Drop for GuestCounter {
+    /// A step that fails must not leave its client to the next one.
+    fn drop(&mut self) {
+        let _has_stopped = self.guest.try_run("systemctl stop counter", Duration::from_secs(60));
+    }
+}
+
 /// The in-VM side of the client: increments the counter until the file `stop` exists, then writes its
 /// statistics to the file `tally`.
 pub fn count(address: SocketAddr, stop: &Path, tally: &Path) -> Result<()> {
