@@ -21,7 +21,7 @@ BINARIES := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p
 # What `make demo` runs, and no more: it is the first thing that somebody builds.
 DEMO := --bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-demo
 
-.PHONY: help setup api-tools console console-tools images caddy demo dist sim soak fuzz test test-all campaigns test-api test-upgrade test-vm programs lint check bench replay book clean
+.PHONY: help setup api-tools console console-tools images caddy demo dist sim soak fuzz test test-all campaigns test-api test-upgrade test-vm programs lint lint-docs check bench replay book clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' Makefile
@@ -88,7 +88,7 @@ test: images caddy api-tools console-tools ## unit, simulation and end-to-end te
 # `make test` runs few repetitions of the tests that repeat. These variables make it run them all.
 test-all: export DRAY_FULL_TESTS := 1
 test-all: export PROPTEST_CASES := 256
-test-all: test test-api test-upgrade programs sim soak campaigns fuzz test-vm ## everything, also what takes hours
+test-all: test lint-docs test-api test-upgrade programs sim soak campaigns fuzz test-vm ## everything, also what takes hours
 
 campaigns: images caddy console-tools ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages; runbooks; the console's views; fault coverage of the simulation
 	deploy/host/install-tools.sh mkfs.xfs:xfsprogs
@@ -116,7 +116,7 @@ programs: caddy ## migrate real applications under load, ten times each (docs/co
 		then cargo nextest run --locked -p dray-e2e --profile programs --no-fail-fast; \
 		else cargo test --locked -p dray-e2e --test programs; fi
 
-lint: console ## formatting, spelling, retired words, protos, TypeScript, clippy and rustdoc, with warnings denied
+lint: console ## formatting, spelling, retired words, protos, TypeScript and clippy, with warnings denied
 	command -v typos >/dev/null || { { $(INSTALL_VENV); } && $(API_TOOLS)/bin/pip install --quiet typos; } \
 		|| cargo install --locked --root $(TOOLS) typos-cli
 	typos
@@ -125,9 +125,11 @@ lint: console ## formatting, spelling, retired words, protos, TypeScript, clippy
 	cd ctl/console && npm run --silent check
 	cargo fmt --all --check
 	cargo clippy --locked --workspace --all-targets -- -D warnings
+
+lint-docs: ## rustdoc, with warnings denied
 	RUSTDOCFLAGS='-D warnings -A rustdoc::private_intra_doc_links' cargo doc --locked --workspace --no-deps --document-private-items
 
-check: lint $(DENY) ## lint, and the licences and sources of dependencies
+check: lint lint-docs $(DENY) ## both lints, and the licences and sources of dependencies
 	$(DENY) --locked check bans licenses sources
 
 $(TOOLS)/bin/cargo-deny:
