@@ -2,6 +2,7 @@
 
 use std::arch::x86_64::__cpuid_count;
 use std::io;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use checkpoint_fixups::waits::{CONTINUE, plan_writes};
@@ -67,15 +68,22 @@ pub(crate) const GETRANDOM_CODE: [u8; 16] = [
 pub(crate) const STUB_SIGNALS: [i32; 2] = [libc::SIGTRAP, libc::SIGSEGV];
 
 const NT_PRSTATUS: usize = 1;
+const NT_PRFPREG: usize = 2;
 const NT_X86_XSTATE: usize = 0x202;
 const XSAVE_BYTES_MAX: usize = 16 << 10;
 const USER_CS: u64 = 0x33;
 const USER_SS: u64 = 0x2b;
 
+/// The register set with all vector registers. QEMU's default CPUs have no XSAVE.
+static VECTOR_REGISTERS: LazyLock<usize> = LazyLock::new(|| {
+    const OSXSAVE: u32 = 1 << 27;
+    if __cpuid_count(1, 0).ecx & OSXSAVE == 0 { NT_PRFPREG } else { NT_X86_XSTATE }
+});
+
 /// What two nodes must have in common.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Platform {
-    /// The size and offset of each part of the vector registers.
+    /// The parts of the vector registers and the size of those in use, then the size and offset of each.
     xsave_layout: Vec<[u32; 2]>,
 }
 
@@ -101,7 +109,11 @@ impl Platform {
     pub(crate) fn of_this_node() -> Self {
         const XSAVE_LEAF: u32 = 0xd;
 
-        let parts = (2..32).map(|part| __cpuid_count(XSAVE_LEAF, part));
+        if *VECTOR_REGISTERS != NT_X86_XSTATE {
+            return Self { xsave_layout: Vec::new() };
+        }
+
+        let parts = [0].into_iter().chain(2..32).map(|part| __cpuid_count(XSAVE_LEAF, part));
         Self { xsave_layout: parts.map(|part| [part.eax, part.ebx]).collect() }
     }
 }
@@ -116,7 +128,7 @@ impl Registers {
         }
 
         let mut xsave = [0; XSAVE_BYTES_MAX];
-        let length = ptrace::register_set(tid, NT_X86_XSTATE, &mut xsave)?;
+        let length = ptrace::register_set(tid, *VECTOR_REGISTERS, &mut xsave)?;
         Ok(Self { general, xsave: ByteBuf::from(&xsave[..length]), signal_mask: ptrace::signal_mask(tid)? })
     }
 
@@ -154,7 +166,7 @@ impl Registers {
         require(self.general.get(libc::CS) == USER_CS, Error::Invalid("code segment"))?;
 
         self.general.write(tid)?;
-        ptrace::set_register_set(tid, NT_X86_XSTATE, &self.xsave)?;
+        ptrace::set_register_set(tid, *VECTOR_REGISTERS, &self.xsave)?;
         Ok(ptrace::set_signal_mask(tid, self.signal_mask)?)
     }
 }
