@@ -14,7 +14,7 @@ use serde_bytes::ByteBuf;
 use crate::container::{Process, words};
 use crate::error::{Error, Result, Unsupported, require};
 use crate::mappings;
-use crate::script::{Argument, SCRATCH_FD, Script, Step, call};
+use crate::script::{Nested, SCRATCH_FD, Script, Step, call};
 use crate::x86_64::{RESULT, SCRATCH};
 
 /// The size of a `struct io_event`, and of the ring's header.
@@ -89,8 +89,7 @@ impl AioContext {
         const IOCB_CMD_POLL: u64 = 5;
 
         let iocb = [0, 0, IOCB_CMD_POLL, libc::POLLOUT.unsigned_abs().into(), 0, 0, 0, 0];
-        let list =
-            Argument::Nested { words: vec![0], pointer: 0, pointee: iocb.map(u64::to_ne_bytes).concat() };
+        let list = Nested { words: vec![0], pointer: 0, pointee: iocb.map(u64::to_ne_bytes).concat() };
         call!(script, io_submit(self.ring.start, 1, list)).returning(1);
     }
 }

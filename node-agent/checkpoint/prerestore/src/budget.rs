@@ -11,7 +11,7 @@ use crate::error::{Result, Unsupported, require};
 pub const UPDATE_BYTES_MAX: usize = 64 << 20;
 /// The limit for the other updates, of which a target queues several. It fits 65,530 mappings.
 pub(crate) const LAYOUT_BYTES_MAX: usize = 8 << 20;
-/// The limit for one script. A TCP connection takes about 25 steps, and a step 300 bytes.
+/// The limit for one script. A TCP connection takes about 25 steps, and a step 200 bytes.
 pub(crate) const STEPS_MAX: usize = 2 << 20;
 /// Planning for zombies can take quadratic time.
 pub(crate) const ZOMBIES_MAX: usize = 16 << 10;

@@ -10,7 +10,7 @@ use crate::container::{Process, SourceSpec, words};
 use crate::credentials::Credentials;
 use crate::error::{Result, Unsupported, require};
 use crate::paths::{NamedFile, Resolver};
-use crate::script::{Argument, SCRATCH_FD, Script, Step, call};
+use crate::script::{Nested, SCRATCH_FD, Script, Step, call};
 use crate::signals::{Handlers, Pending};
 use crate::timers::{Clocks, IntervalTimer, PosixTimers};
 use crate::tree::{self, Node};
@@ -189,7 +189,7 @@ impl Program {
         let size_and_fd = pointee.len() as u64 | u64::from(SCRATCH_FD.unsigned_abs()) << 32;
         let words = [&self.landmarks[..], &[0, size_and_fd]].concat();
         let bytes = size_of_val(&words[..]);
-        let map = Argument::Nested { words, pointer: LANDMARKS.len(), pointee };
+        let map = Nested { words, pointer: LANDMARKS.len(), pointee };
 
         self.executable.open(libc::O_RDONLY, SCRATCH_FD, script)?;
         call!(script, prctl(libc::PR_SET_MM, libc::PR_SET_MM_MAP, map, bytes));

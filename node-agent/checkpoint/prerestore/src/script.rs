@@ -15,6 +15,9 @@ pub(crate) const SCRATCH_FD: i32 = 0;
 /// The most data that one call should carry. A TCP socket in repair mode takes little more.
 pub(crate) const CHUNK_BYTES: usize = 32 << 10;
 
+/// Enough for most socket options, and for an IPv4 address.
+const FEW_BYTES: usize = 16;
+
 /// Appends a system call to a script: `call!(script, dup3(from, to, 0))`.
 macro_rules! call {
     ($script:expr, $name:ident($($argument:expr),*)) => {
@@ -74,17 +77,23 @@ pub(crate) struct Call {
     pub(crate) result: i64,
 }
 
+/// Kept small, because 10,000 connections need a million of them during the freeze.
 #[derive(Debug)]
 pub(crate) enum Argument {
     Number(u64),
     /// Passed as a pointer.
-    Bytes(Vec<u8>),
-    /// A pointer to a struct, whose word number `pointer` points to `pointee`.
-    Nested {
-        words: Vec<u64>,
-        pointer: usize,
-        pointee: Vec<u8>,
-    },
+    Bytes(Box<[u8]>),
+    /// Like `Bytes`, padded with zeros.
+    FewBytes([u8; FEW_BYTES]),
+    Nested(Box<Nested>),
+}
+
+/// A pointer to a struct, whose word number `pointer` points to `pointee`.
+#[derive(Debug)]
+pub(crate) struct Nested {
+    pub(crate) words: Vec<u64>,
+    pub(crate) pointer: usize,
+    pub(crate) pointee: Vec<u8>,
 }
 
 impl Script {
@@ -167,7 +176,7 @@ impl fmt::Display for Call {
             Argument::Bytes(path) if self.number == Sysno::openat2 && path.starts_with(b"/") => {
                 path[..path.len() - 1].escape_ascii().to_string()
             }
-            Argument::Bytes(_) | Argument::Nested { .. } => "..".to_owned(),
+            Argument::Bytes(_) | Argument::FewBytes(_) | Argument::Nested(_) => "..".to_owned(),
         };
         let arguments: Vec<_> = self.arguments.iter().map(show).collect();
         write!(f, "{}({})", self.number, arguments.join(", "))
@@ -200,13 +209,25 @@ impl From<usize> for Argument {
 
 impl From<&[u8]> for Argument {
     fn from(bytes: &[u8]) -> Self {
-        Self::Bytes(bytes.to_vec())
+        if bytes.len() > FEW_BYTES {
+            return Self::Bytes(bytes.into());
+        }
+
+        let mut padded = [0; FEW_BYTES];
+        padded[..bytes.len()].copy_from_slice(bytes);
+        Self::FewBytes(padded)
     }
 }
 
 impl From<&CStr> for Argument {
     fn from(text: &CStr) -> Self {
-        text.to_bytes_with_nul().into()
+        Self::Bytes(text.to_bytes_with_nul().into())
+    }
+}
+
+impl From<Nested> for Argument {
+    fn from(nested: Nested) -> Self {
+        Self::Nested(Box::new(nested))
     }
 }
 

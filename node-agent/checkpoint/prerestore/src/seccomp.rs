@@ -13,7 +13,7 @@ use crate::Id;
 use crate::container::{Process, SourceSpec, Thread};
 use crate::error::{Result, Unsupported, require};
 use crate::paths::Resolver;
-use crate::script::{Argument, Script, call};
+use crate::script::{Nested, Script, call};
 
 const INSTRUCTION_BYTES: usize = 8;
 
@@ -78,7 +78,7 @@ impl Filter {
             flags |= libc::SECCOMP_FILTER_FLAG_LOG;
         }
         let words = vec![(self.program.len() / INSTRUCTION_BYTES) as u64, 0];
-        let program = Argument::Nested { words, pointer: 1, pointee: self.program.to_vec() };
+        let program = Nested { words, pointer: 1, pointee: self.program.to_vec() };
         call!(script, seccomp(libc::SECCOMP_SET_MODE_FILTER, flags, program)).returning(0);
     }
 }

@@ -115,12 +115,12 @@ impl Target {
         for (mut copy, state) in self.containers.into_values().zip(states.values()) {
             copy.check(state)?;
             let [first, second] = copy.model.plan_completion(state, Clocks::of(copy.blank.pid)?)?;
-            copy.tracer.run(&first)?;
+            copy.run_frozen(first)?;
             unfinished.push((copy, second, state.clocks));
         }
 
         for (mut copy, second, clocks) in unfinished {
-            copy.tracer.run(&second)?;
+            copy.run_frozen(second)?;
             copy.release(clocks)?;
         }
         Ok(())
@@ -192,6 +192,13 @@ impl ContainerCopy {
             require(copy_fits(*pid, freezer, original_bytes, *limit)?, Error::OverLimit)?;
         }
         paths::verify(*pid, &state.transferred_files)
+    }
+
+    /// Runs a script while clients wait. Freeing a long one takes tens of milliseconds.
+    fn run_frozen(&mut self, script: Script) -> Result<()> {
+        self.tracer.run(&script)?;
+        let _freed_here_otherwise = thread::Builder::new().spawn(move || drop(script));
+        Ok(())
     }
 
     /// Leaves the copy to its freezer, once its clocks have reached the original's.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::container::Process;
-use crate::script::{Argument, Script, Step, call};
+use crate::script::{Nested, Script, Step, call};
 use crate::{INIT, Id};
 
 const THREAD_FLAGS: i32 = libc::CLONE_VM
@@ -211,8 +211,7 @@ fn spawn(id: Id, flags: i32, exit_signal: i32, script: &mut Script) {
 
     let [flags, exit_signal] = [flags, exit_signal].map(|value| value.unsigned_abs().into());
     let clone_args = [flags, 0, 0, 0, exit_signal, 0, 0, 0, 0, 1];
-    let argument =
-        Argument::Nested { words: clone_args.into(), pointer: SET_TID, pointee: id.to_ne_bytes().into() };
+    let argument = Nested { words: clone_args.into(), pointer: SET_TID, pointee: id.to_ne_bytes().into() };
     call!(script, clone3(argument, size_of_val(&clone_args))).returning(id);
     script.push(Step::Spawned(id));
 }

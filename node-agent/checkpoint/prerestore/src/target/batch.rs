@@ -2,7 +2,7 @@
 
 use checkpoint_process::ranges::{PAGE_BYTES, Span};
 
-use crate::script::{Argument, Call};
+use crate::script::{Argument, Call, Nested};
 use crate::x86_64::{CALL_BYTES, STUB};
 
 /// The first page has the stub's code.
@@ -61,7 +61,9 @@ impl<'a> Batch<'a> {
         match argument {
             Argument::Number(number) => *number,
             Argument::Bytes(bytes) => self.store(bytes),
-            Argument::Nested { words, pointer, pointee } => {
+            Argument::FewBytes(bytes) => self.store(bytes),
+            Argument::Nested(nested) => {
+                let Nested { words, pointer, pointee } = &**nested;
                 let mut words: Vec<_> = words.iter().map(|word| word.to_ne_bytes()).collect();
                 words[*pointer] = self.store(pointee).to_ne_bytes();
                 self.store(words.as_flattened())
