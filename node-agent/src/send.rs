@@ -69,7 +69,7 @@ pub(crate) struct MigrationSource {
     pub(crate) history: MigrationHistory,
     /// Tasks whose dry run or migration has failed since their last periodic preflight check.
     pub(crate) rechecks: InstanceMap<()>,
-    /// Tasks whose next migration prefers CRIU, since a target that fails in the freeze can't fall back.
+    /// Tasks whose next migration prefers CRIU, since some failures in the freeze can't fall back.
     aborted_pre_restores: InstanceMap<()>,
     pub(crate) execs: execs::ExecDeadlines,
     /// Limits the combined bandwidth of all migrations from this node.

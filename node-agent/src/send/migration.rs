@@ -447,7 +447,12 @@ impl OutgoingTransfer<'_> {
 
             let (packets, mut kept) = match *task {
                 TaskState::Retryable(packets, kept) => (packets, kept),
-                TaskState::Running => return Err(failed_while_running(cause)),
+                TaskState::Running => {
+                    if cause.is::<checkpoint_prerestore::Error>() {
+                        source.aborted_pre_restores.put(self.id, ());
+                    }
+                    return Err(failed_while_running(cause));
+                }
                 TaskState::Frozen(packets) => {
                     source.frozen.put(self.id, FrozenContainer { packets, ..FrozenContainer::default() });
                     return Err(TransferFailure::new(cause, true));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use checkpoint_prerestore::{Error, FrozenScan, StoppedThreads, Unsupported, Update};
 use container_checkpoint::verify;
 use dray_model::spec::MigrationEngine;
@@ -44,7 +44,8 @@ impl FreezeEngine for Box<PreRestoreEngine> {
 
     fn stop(&self, (): ()) -> Result<Stopped> {
         let since = Instant::now();
-        Ok(Stopped { threads: self.sender.source.freeze()?, since })
+        let threads = self.sender.source.freeze().context("failed to stop the task's threads")?;
+        Ok(Stopped { threads, since })
     }
 
     fn scan(&mut self, _: &Freeze) -> Result<Self::Scanned> {

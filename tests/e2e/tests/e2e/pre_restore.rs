@@ -1,7 +1,7 @@
 //! Migrations that build the task's processes on the target while the task still runs.
 
 use std::fs::File;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -9,7 +9,7 @@ use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster, with_handover};
 use dray_e2e::manifest::redis;
 use dray_e2e::view::Migration;
-use dray_e2e::{migration_count, process};
+use dray_e2e::{migration_count, process, wait};
 
 use crate::hidden_state::{TASK, resume, script_manifest, wait_for_step, with_manifest, with_script};
 use crate::migration::{RedisFixture, expect_phase};
@@ -223,6 +223,31 @@ fn criu_takes_over_at_any_point() -> Result<()> {
         let plan = dry_run(cluster, "prerestore")?;
         ensure!(plan.contains("cannot be migrated") && plan.contains("/proc/uptime"), "{plan}");
         Ok(())
+    })
+}
+
+#[test]
+fn criu_takes_over_if_threads_could_not_be_stopped() -> Result<()> {
+    /// Holds a process with `PTRACE_SEIZE` until the end of its input.
+    const TRACER: &str = "syscall(101, 0x4206, $ARGV[0] + 0, 0, 0); <STDIN>";
+
+    with_script("pre-unstoppable", "pause('ready')\n", |cluster| {
+        wait_for_step(cluster, "ready")?;
+        let home = cluster.task(TASK)?.node;
+        let away = other_node(cluster, &home)?;
+        let pid = cluster.processes_of(TASK)?.into_values().flatten().next().context("no process")?;
+
+        let pause = cluster.failpoint(&home, FaultPoint::SourceConverged, FaultAction::Pause)?;
+        let name = cluster.migrate_with(TASK, &away, &AUTO)?;
+        pause.wait_reached()?;
+        let mut tracer =
+            Command::new("perl").args(["-e", TRACER, &pid.to_string()]).stdin(Stdio::piped()).spawn()?;
+        wait::until("the tracer", Duration::from_secs(30), || Ok(process::is_traced(pid).then_some(())))?;
+        drop(pause);
+        expect_phase(&cluster.wait_for_migration(&name)?, "aborted")?;
+        tracer.wait()?;
+
+        expect_criu(cluster, &cluster.migrate_with(TASK, &away, &AUTO)?, "aborted")
     })
 }
 
