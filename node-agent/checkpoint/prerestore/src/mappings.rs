@@ -22,7 +22,7 @@ pub(crate) use self::diff::{AddressSpace, Change};
 use crate::error::{Error, Result, Unsupported, require};
 use crate::paths::{Linked, NamedFile, Resolver};
 use crate::script::{SCRATCH_FD, Script, Step, call};
-use crate::x86_64::{SCRATCH, TASK_ADDRESSES};
+use crate::x86_64::{SCRATCH, is_for_task};
 use crate::{INIT, Inode};
 
 // The kernel's `VM_*` flags. The lowest three equal `PROT_*`.
@@ -115,7 +115,7 @@ pub(crate) type SharedFds = BTreeMap<Inode, i32>;
 impl Listing {
     pub(crate) fn read(pid: i32, resolver: &Resolver) -> Result<Self> {
         let mut listing = Self::default();
-        let mut free_from = TASK_ADDRESSES.start;
+        let mut free_from = 0;
         for vma in vmas::list(pid)? {
             match listing.add(pid, vma, free_from, resolver) {
                 Ok(()) => free_from = vma.end,
@@ -142,7 +142,7 @@ impl Listing {
     fn add(&mut self, pid: i32, vma: Vma, free_from: u64, resolver: &Resolver) -> Result<()> {
         let span = Span { start: vma.start, end: vma.end };
         let unsupported = || Unsupported::Mapping { address: vma.start, flags: vma.flags };
-        require(free_from <= span.start && span.end <= TASK_ADDRESSES.end, unsupported())?;
+        require(free_from <= span.start && is_for_task(span), unsupported())?;
         if is_vdso(&vma) {
             self.vdso.push(span);
             return Ok(());
@@ -320,7 +320,7 @@ impl LateMemory {
         }
 
         for (address, bytes) in &self.pages {
-            require(*address >= TASK_ADDRESSES.start, Error::Invalid("page"))?;
+            validate([Span { start: *address, end: address.saturating_add(bytes.len() as u64) }])?;
             script.push(Step::Write { address: *address, bytes: bytes.to_vec() });
         }
 
@@ -350,9 +350,9 @@ pub(crate) fn is_vdso(vma: &Vma) -> bool {
 
 /// Checks that a source's spans are whole pages in ascending order, and clear of the stub.
 pub(crate) fn validate(spans: impl IntoIterator<Item = Span>) -> Result<()> {
-    let mut free_from = TASK_ADDRESSES.start;
-    for Span { start, end } in spans {
-        let is_valid = free_from <= start && start < end && end <= TASK_ADDRESSES.end;
+    let mut free_from = 0;
+    for span @ Span { start, end } in spans {
+        let is_valid = free_from <= start && is_for_task(span);
         require(is_valid && (start | end).is_multiple_of(PAGE_BYTES), Error::Invalid("range of addresses"))?;
         free_from = end;
     }
@@ -373,4 +373,21 @@ pub(crate) fn verify(pid: i32, mappings: &[Mapping]) -> Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::x86_64::STUB;
+
+    #[test]
+    fn ranges_may_be_low_but_must_not_touch_the_stub() {
+        let is_valid = |start, end| validate([Span { start, end }]).is_ok();
+
+        assert!(is_valid(0x6_9000, 0x20_0000));
+        assert!(is_valid(0x6_9000, SCRATCH.start));
+        assert!(!is_valid(0x6_9000, STUB.end + PAGE_BYTES));
+        assert!(!is_valid(STUB.end - PAGE_BYTES, STUB.end));
+        assert!(!is_valid(0, PAGE_BYTES));
+    }
 }

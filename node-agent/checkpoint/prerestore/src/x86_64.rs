@@ -15,14 +15,18 @@ use serde_bytes::ByteBuf;
 
 use crate::error::{Error, Result, Unsupported, require};
 
-/// Where the task's mappings may be. Linkers put nothing lower.
-pub(crate) const TASK_ADDRESSES: Span = Span { start: 0x20_0000, end: 0x7fff_ffff_f000 };
+/// From the usual `vm.mmap_min_addr` to the end of four-level paging.
+const USER_ADDRESSES: Span = Span { start: 0x1_0000, end: 0x7fff_ffff_f000 };
 
-/// Holds the stub and its batch, until the process is complete.
-pub(crate) const STUB: Span = Span { start: 0x10_0000, end: TASK_ADDRESSES.start };
+/// What building a process needs for itself. The kernel puts programs and libraries far above, and CRIU
+/// puts another kernel's vDSO into the lowest addresses.
+const RESERVED: Span = Span { start: 0x4800_0008_0000, end: 0x4800_0020_0000 };
 
 /// For mappings that last for a few calls.
-pub(crate) const SCRATCH: Span = Span { start: 0x8_0000, end: STUB.start };
+pub(crate) const SCRATCH: Span = Span { start: RESERVED.start, end: RESERVED.start + (512 << 10) };
+
+/// Holds the stub and its batch, until the process is complete.
+pub(crate) const STUB: Span = Span { start: SCRATCH.end, end: RESERVED.end };
 
 /// A word after the stub's code, for a call that returns its result through a pointer.
 pub(crate) const RESULT: u64 = STUB.start + 0x800;
@@ -169,6 +173,12 @@ impl Registers {
         ptrace::set_register_set(tid, *VECTOR_REGISTERS, &self.xsave)?;
         Ok(ptrace::set_signal_mask(tid, self.signal_mask)?)
     }
+}
+
+/// Returns whether a task may have a mapping there.
+pub(crate) fn is_for_task(Span { start, end }: Span) -> bool {
+    let is_user = USER_ADDRESSES.start <= start && start < end && end <= USER_ADDRESSES.end;
+    is_user && (end <= RESERVED.start || RESERVED.end <= start)
 }
 
 /// Returns `mov rax, address; jmp rax`, as CRIU writes it too.
