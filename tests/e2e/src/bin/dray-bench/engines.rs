@@ -6,7 +6,7 @@ mod syscalls;
 use std::net::{SocketAddr, TcpStream};
 use std::ops::Range;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use dray_e2e::app_fixture::{AppFixture, CLIENT_TASK};
@@ -50,6 +50,7 @@ struct Sample {
     migration: Migration,
     /// In Unix time.
     during_us: Range<u64>,
+    frozen_us: u64,
 }
 
 pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> {
@@ -66,9 +67,7 @@ pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> 
                     under_pgbench(cluster, &format!("{flags} -c {connections}"), |client_node| {
                         let samples = take_turns(cluster, plan, client_node)?;
                         if name == "engines.postgres-writing" {
-                            let count = syscalls::in_freeze(|| {
-                                Ok(migrate(cluster, client_node, &PRE_RESTORE)?.migration)
-                            })?;
+                            let count = syscalls::in_freeze(|| migrate(cluster, client_node, &PRE_RESTORE))?;
                             report.add(&format!("{name}.syscalls"), "calls", count.into());
                         }
                         Ok(samples)
@@ -83,6 +82,7 @@ pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> 
             };
             add("downtime", &|one| clients.max_latency_us(one.during_us.start, one.during_us.end));
             add("freeze", &|one| one.migration.freeze_us);
+            add("before_freeze", &|one| one.longest_wait_before_freeze_us(&clients));
             add("first_round", &|one| one.migration.rounds.first().map_or(0, |round| round.took_us));
             add("total", &|one| one.during_us.end - one.during_us.start);
             Ok(())
@@ -93,6 +93,14 @@ pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> 
         with_limits("bench", SIZE, ("2", "8Gi"), |cluster| memory::measure(cluster, report))?;
     }
     Ok(())
+}
+
+impl Sample {
+    fn longest_wait_before_freeze_us(&self, clients: &ClientStats) -> u64 {
+        let preparing = self.during_us.start..self.frozen_us;
+        let ended = clients.stalls.iter().filter(|stall| preparing.contains(&(stall.at_us + stall.took_us)));
+        ended.map(|stall| stall.took_us).max().unwrap_or(0)
+    }
 }
 
 impl Server {
@@ -199,8 +207,12 @@ fn migrate(cluster: &Cluster, client_node: &str, flags: &[&str]) -> Result<Sampl
 
     let migration = cluster.migrations()?.into_iter().find(|migration| !known.contains(&migration.name));
     let migration = migration.context("the migration has no record")?;
+    let freeze =
+        migration.steps.iter().find(|step| step.name == "freeze").context("the migration has no freeze")?;
+    let frozen_us = freeze.started_at.duration_since(UNIX_EPOCH)?.as_micros().try_into()?;
+
     thread::sleep(PAUSE + Duration::from_micros(migration.freeze_us));
-    Ok(Sample { migration, during_us })
+    Ok(Sample { migration, during_us, frozen_us })
 }
 
 fn free_node(cluster: &Cluster, client_node: &str) -> Result<String> {
