@@ -39,6 +39,9 @@ const SHRINK_PERCENT: u32 = 85;
 /// The successive CPU quotas that slow a task down so that pre-copy converges, in permille of the task's
 /// unthrottled usage.
 const THROTTLE_STEPS: [u32; 7] = [700, 500, 350, 250, 150, 100, 50];
+/// The least that throttling must be able to save. Requests queue up at a throttled server: PostgreSQL's
+/// clients waited 250 to 400 ms for a freeze of 100 ms.
+const MIN_THROTTLE_GAIN: Duration = Duration::from_millis(100);
 /// Time and number of pre-copy rounds without progress, with the task's CPU fully throttled, after which the
 /// migration is canceled.
 const STUCK_TIME: Duration = Duration::from_secs(10);
@@ -113,7 +116,7 @@ pub struct PrecopyController {
     /// reduction, at which the data left to send stopped shrinking.
     stepped_at: Option<Duration>,
     progress: Option<Progress>,
-    /// Whether throttling the task further has been found to cost more CPU than it saves in freeze time.
+    /// Whether throttling the task further has been found to cost its clients more than it saves.
     is_throttling_futile: bool,
 }
 
@@ -210,15 +213,14 @@ impl PrecopyController {
     /// the budget and an eighth of the overhead. Throttling a task to save less than that isn't worth it.
     fn fits(&self, estimate: &FreezeEstimate) -> bool {
         estimate.remaining() <= self.send_budget(estimate.fixed)
-            || (self.is_throttling_futile && estimate.remaining() <= estimate.fixed)
+            || (self.is_throttling_futile && self.is_futile(estimate))
     }
 
-    /// Whether throttling a migrating task to `permille` takes a larger share of its CPU than it can save of
-    /// the freeze time. Applies only if the freeze's fixed overhead exceeds the time to send the data and
-    /// uses up the downtime budget by itself. Otherwise, meeting the user's budget is worth the throttling.
-    fn is_futile(&self, permille: u32, estimate: &FreezeEstimate) -> bool {
-        let (left, fixed) = (estimate.remaining(), estimate.fixed);
-        fixed >= self.policy.budget && left <= fixed && (fixed + left) * (1000 - permille) > left * 1000
+    /// Whether throttling can save too little: a moment, or half of a freeze that misses its budget anyway.
+    fn is_futile(&self, estimate: &FreezeEstimate) -> bool {
+        let budget = self.policy.budget;
+        let gain_min = if estimate.fixed >= budget { estimate.fixed } else { budget.min(MIN_THROTTLE_GAIN) };
+        estimate.remaining() <= gain_min
     }
 
     fn send_budget(&self, fixed: Duration) -> Duration {
@@ -292,14 +294,14 @@ impl PrecopyController {
         }
         let since = *self.stepped_at.get_or_insert(measured.elapsed);
         let files = estimate.is_mostly_files();
-        if files && measured.elapsed < since + FILES_THROTTLE_INTERVAL {
+        if files && !self.is_futile(estimate) && measured.elapsed < since + FILES_THROTTLE_INTERVAL {
             let send = PrecopyAction::Send { pause: FILES_PAUSE };
             return (send, "recently written files must be read again".into());
         }
         match THROTTLE_STEPS.get(self.throttle_steps) {
-            Some(permille) if self.is_futile(*permille, estimate) => {
+            Some(_) if self.is_futile(estimate) => {
                 self.is_throttling_futile = true;
-                (send, "throttling would cost more CPU than it saves in freeze time".into())
+                (send, "throttling would cost more than it saves in freeze time".into())
             }
             Some(permille) => {
                 self.throttle_steps += 1;

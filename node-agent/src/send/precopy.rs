@@ -219,6 +219,7 @@ impl Precopy {
     fn round(&mut self, state: &mut RoundState, pause: Duration) -> Result<()> {
         let started = Instant::now();
         let number = self.round_number();
+        state.measured.cleaned_bytes = 0;
         if self.engine.take_new_memfds() {
             self.stream.outbox.put(OutboxItem::round(number))?;
             self.wait_stored(number, None)?;
@@ -270,6 +271,9 @@ impl Precopy {
         state.measured.sent_bytes = self.stream.outbox.content() - content;
         state.measured.link_bytes = self.stream.outbox.sent().total() - link;
         state.measured.sent_in = took;
+        if self.engine.is_pre_restore() && should_continue() {
+            state.measured.cleaned_bytes = state.measured.memory_bytes;
+        }
         let sent_bytes = state.measured.link_bytes;
         self.rounds.push(PreCopyRound { number, sent_bytes, dirty_bytes: 0, took_us: micros(took) });
         self.sleep(pause.saturating_sub(took))

@@ -31,6 +31,9 @@ pub struct RoundMeasurement {
     pub link_bytes: u64,
     /// Time until the migration's target node had acknowledged `sent_bytes`.
     pub sent_in: Duration,
+    /// The dirty memory that a complete round of a pre-restore has just dealt with, or else zero. Unlike
+    /// `sent_bytes`, it includes the pages that were written but haven't changed.
+    pub cleaned_bytes: u64,
     /// Fixed freeze overhead: the freeze time apart from sending the remaining data.
     pub fixed: Duration,
 }
@@ -54,6 +57,14 @@ impl RoundMeasurement {
     /// Total bytes of memory and files still to send.
     pub(super) fn pending_bytes(&self) -> u64 {
         self.memory_bytes.saturating_add(self.files.send_bytes)
+    }
+
+    /// Returns how long the dirty memory takes at most, judging by the latest round as a whole.
+    fn memory_time_max(&self) -> Duration {
+        if self.cleaned_bytes == 0 {
+            return Duration::MAX;
+        }
+        time(self.memory_bytes, rate(self.cleaned_bytes, self.sent_in)).max(self.sent_in)
     }
 }
 
@@ -132,7 +143,7 @@ impl Rates {
     pub(super) fn estimate(&self, measured: &RoundMeasurement, limit: Option<u64>) -> FreezeEstimate {
         let bandwidth = self.limited(limit);
         let files = &measured.files;
-        let memory = time(measured.memory_bytes, bandwidth);
+        let memory = time(measured.memory_bytes, bandwidth).min(measured.memory_time_max());
         let files = files
             .scan_time
             .saturating_add(time(files.read_bytes, self.read_rate))

@@ -91,10 +91,35 @@ fn skips_throttling_that_costs_more_than_it_saves() {
             kind(converge.next(&measured, FreezeTrigger::WhenReady).action)
         })
     };
-    // Saving 200 ms of 1.6 s isn't worth 30% of the task's CPU. Saving 1 s of 2.4 s is worth 30%, but not
-    // 50%.
     assert_eq!(verdicts(20)[..3], ["send", "send", "freeze"]);
-    assert_eq!(verdicts(100), ["send", "throttle", "send", "freeze"]);
+    assert_eq!(verdicts(100)[..3], ["send", "send", "freeze"]);
+    assert_eq!(verdicts(200), ["send", "throttle", "throttle", "throttle"]);
+}
+
+#[test]
+fn small_working_set_is_throttled_only_for_a_small_budget() {
+    let rows = [(0, 8, 0, "send"), (80, 8, 80, "send"), (160, 8, 80, "freeze")];
+    check(policy(), FreezeTrigger::WhenReady, &rows);
+
+    let strict = PrecopyPolicy { budget: ms(50), ..policy() };
+    check(strict, FreezeTrigger::WhenReady, &[(0, 8, 0, "send"), (80, 8, 80, "throttle")]);
+}
+
+#[test]
+fn unchanged_pages_do_not_inflate_the_estimate() {
+    let memory_time = |memory_bytes, cleaned_bytes| {
+        let measured =
+            RoundMeasurement { memory_bytes, cleaned_bytes, sent_in: ms(20), ..RoundMeasurement::default() };
+        PrecopyController::new(policy(), Some(10 * MB))
+            .next(&measured, FreezeTrigger::WhenReady)
+            .estimate
+            .memory
+    };
+
+    assert_eq!(memory_time(2 * MB, 0), ms(200));
+    assert_eq!(memory_time(2 * MB, 2 * MB), ms(20));
+    assert_eq!(memory_time(4 * MB, 2 * MB), ms(40));
+    assert_eq!(memory_time(2 * MB, 1000 * MB), ms(20), "a round of zeros says nothing of the link");
 }
 
 #[test]
@@ -296,6 +321,7 @@ fn round(
         sent_bytes: sent,
         link_bytes: sent,
         sent_in: reading + sending,
+        cleaned_bytes: 0,
         fixed: ms(40),
     }
 }
