@@ -75,7 +75,11 @@ impl DeviceNumbers {
     /// Call this before a container is created or restored.
     #[must_use]
     pub fn guard_setup(&self) -> SetupGuard<'_> {
-        self.lock().setups += 1;
+        let mut pool = self.lock();
+        // A file system can outlive its removal. Its number would go to the container's first mount.
+        let _occupied = pool.occupy(&[]);
+
+        pool.setups += 1;
         SetupGuard(self)
     }
 

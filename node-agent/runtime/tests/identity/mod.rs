@@ -231,4 +231,12 @@ fn reserved_device_numbers_are_given_out_and_taken_back() {
     let restored = node.script("first@2", "sleep 99");
     mount_for_restore(&node, &restored, &[810, 803]);
     assert_eq!(minors(&restored), [810, 803]);
+
+    // Nor one that becomes free only after its container's removal.
+    let open = File::open(&clashing.filesystems()[1].mount).unwrap();
+    node.runtime.delete(&clashing.instance).unwrap();
+    drop(open);
+    let returning = node.script("clashing@2", "sleep 99");
+    mount_for_restore(&node, &returning, &[811, 804]);
+    assert_eq!(minors(&returning), [811, 804]);
 }
