@@ -55,7 +55,8 @@ pub(super) fn check(container: &Container, spec: &Arc<SourceSpec>) -> Result<()>
         Settings::read(process, &resolver)?;
         ThreadState::read(&process.threads[0], process, spec)?;
     }
-    groups(container, &zombies(container, PidNamespace::of(spec.container.init)?)?)?;
+    // Zombies are left to the freeze. They are short-lived, and each newer child would look like one.
+    groups(container, &[])?;
     system_v::Unclaimed::read(container.init()?)?;
 
     let mapped = resolver.unnamed_files();
