@@ -81,7 +81,7 @@ fn process(id: u32) -> Value {
         "settings": settings,
         "memory": {
             "mappings": [{ "span": span(4, 1), "flags": 3, "offset": 0, "backing": { "Deleted": { "inode": [2, 2] } } }],
-            "pages": [[4 << 21, "p"]], "guards": [span(1, 1)], "advice": [[span(1, 1), 1 << 13]],
+            "pages": [[4 << 21, "p".repeat(4096)]], "guards": [span(1, 1)], "advice": [[span(1, 1), 1 << 13]],
         },
         "aio": [{ "ring": span(5, 1), "requests": 1, "head": 1, "unread": vec![0; 32] }],
         "filters": { "shared": [{ "program": vec![0; 8], "logs": true }], "per_thread": {} },
@@ -178,7 +178,8 @@ mod tests {
         let largest_u64 = [&[0xff; 9][..], &[1]].concat();
 
         let mut panics = Vec::new();
-        for start in 0..seed.len() {
+        let is_in_page = |start: usize| seed[start..].starts_with(b"pp");
+        for start in (0..seed.len()).filter(|start| !is_in_page(*start)) {
             let end = start + seed[start..].iter().take_while(|byte| **byte >= 0x80).count();
             for number in [&[0][..], &[2], &largest_i32, &largest_u32, &largest_u64] {
                 let input = [&seed[..start], number, &seed[end + 1..]].concat();
