@@ -1,6 +1,7 @@
 //! Wrappers for Linux facilities that several crates share: BPF, clocks, errors, atomic file writes, forking,
 //! `mountinfo`, perf events and pidfds.
 
+pub mod background;
 pub mod bpf;
 pub mod cgroup;
 pub mod checksum;

@@ -18,13 +18,14 @@
 //! correct.
 
 use crate::node::{BUFFER_PORT, NodeNetwork};
+use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
+use dray_linux::background::drop_in_background;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
@@ -285,18 +286,12 @@ impl PacketBuffer {
 
     fn finish(self, mut released: ReleaseStats) -> Result<ReleaseStats, PacketBufferError> {
         released.lost += self.socket.dropped().map_err(|cause| self.read_error(cause))?;
-        close_in_background(self.socket);
+        // Closing blocks for 6 to 20 ms, until no CPU can still be using the socket.
+        drop_in_background(self.socket);
         Ok(released)
     }
 
     fn read_error(&self, cause: io::Error) -> PacketBufferError {
         PacketBufferError::Read { owner: self.owner.clone(), cause }
     }
-}
-
-/// Closes a packet socket on another thread, because closing blocks for 6 to 20 ms until no CPU can still be
-/// using it.
-fn close_in_background(socket: PacketSocket) {
-    // If the thread can't be spawned, the socket is dropped and closed here.
-    drop(thread::Builder::new().name("close".to_owned()).spawn(move || drop(socket)));
 }

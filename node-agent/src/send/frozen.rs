@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result};
 use container_checkpoint::preflight::ObjectCounts;
 use container_checkpoint::{HeldDump, PostDumpAction};
 use container_network::IncomingBuffer;
+use dray_linux::background::drop_in_background;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{DirtyTracking, Side};
@@ -75,8 +76,7 @@ impl HeldProcesses {
 impl Drop for HeldProcesses {
     /// The trackers remove the write protection page by page, which must not delay anything.
     fn drop(&mut self) {
-        let trackers = self.trackers.take();
-        std::thread::spawn(move || drop(trackers));
+        drop_in_background(self.trackers.take());
     }
 }
 

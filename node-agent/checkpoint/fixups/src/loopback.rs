@@ -15,9 +15,10 @@
 //! retransmits the dropped packets.
 
 use std::hash::{BuildHasher, RandomState};
+use std::io;
 use std::os::fd::OwnedFd;
-use std::{io, thread};
 
+use dray_linux::background::drop_in_background;
 use rustix::io::Errno;
 use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
 use rustix::net::{RecvFlags, bind, recv};
@@ -140,8 +141,7 @@ impl Drop for NftSocket {
     /// Closes the socket on a background thread if possible, because closing blocks until the kernel has
     /// freed deleted rules.
     fn drop(&mut self) {
-        let socket = self.0.take();
-        drop(thread::Builder::new().name("close".into()).spawn(move || drop(socket)));
+        drop_in_background(self.0.take());
     }
 }
 
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn blocks_loopback_until_released() {
-        let test = thread::spawn(|| {
+        let test = std::thread::spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
             assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
             let own = nix::unistd::gettid().as_raw();

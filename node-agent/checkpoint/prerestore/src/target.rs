@@ -17,6 +17,7 @@ use checkpoint_process::ranges::{Ranges, Span};
 use checkpoint_process::sys::pagemap::supported_guard_category;
 use checkpoint_process::sys::sched;
 use checkpoint_process::vmas;
+use dray_linux::background::drop_in_background;
 use tracing::instrument;
 
 pub use self::dry_run::dry_run;
@@ -197,7 +198,7 @@ impl ContainerCopy {
     /// Runs a script while clients wait. Freeing a long one takes tens of milliseconds.
     fn run_frozen(&mut self, script: Script) -> Result<()> {
         self.tracer.run(&script)?;
-        let _freed_here_otherwise = thread::Builder::new().spawn(move || drop(script));
+        drop_in_background(script);
         Ok(())
     }
 
