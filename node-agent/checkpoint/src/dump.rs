@@ -19,7 +19,7 @@ use std::panic::resume_unwind;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use checkpoint_criu::{Criu, CriuSessionError, FastBreakpoints, HookRefusal};
+use checkpoint_criu::{Criu, CriuSessionError, HookRefusal};
 use checkpoint_fixups::loopback::LoopbackBlock;
 use checkpoint_fixups::sockets::SocketError;
 pub use checkpoint_inspect::spec::{CriuLogLevel, DumpSpec};
@@ -37,7 +37,6 @@ use container::ContainerDump;
 pub struct PreparedDump {
     /// The main container comes first.
     containers: Vec<ContainerDump>,
-    _breakpoints: FastBreakpoints,
 }
 
 /// A frozen task that CRIU hasn't touched yet.
@@ -123,12 +122,11 @@ impl PreparedDump {
         for spec in [main].iter().chain(sidecars) {
             containers.push(ContainerDump::start(criu, spec)?);
         }
-        let _breakpoints = FastBreakpoints::enable();
         for container in &mut containers {
             container.wait_until_ready()?;
         }
 
-        Ok(Self { containers, _breakpoints })
+        Ok(Self { containers })
     }
 
     /// Freezes all containers. Each has its own freezer, because CRIU thaws the cgroup that it dumps.

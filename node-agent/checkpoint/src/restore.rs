@@ -25,7 +25,7 @@ mod run;
 pub use checkpoint_inspect::spec::{MountSource, RestoreSpec, TcpRestoreMode};
 
 use checkpoint_criu::jail::{self, open_detached};
-use checkpoint_criu::{Criu, CriuSession, FastBreakpoints, SharedNamespaces};
+use checkpoint_criu::{Criu, CriuSession, SharedNamespaces};
 use checkpoint_inspect::validation::{self, AddedRestriction, ImageValidationError};
 use checkpoint_inspect::verify::VerifyError;
 use std::collections::BTreeSet;
@@ -60,7 +60,6 @@ pub type StdioFds<'a> = [Option<BorrowedFd<'a>>; 3];
 pub struct PreparedRestore {
     spec: RestoreSpec,
     session: CriuSession,
-    _breakpoints: FastBreakpoints,
     /// Descriptor numbers of the stdin, stdout and stderr pipes that CRIU inherited.
     stdio: [Option<i32>; 3],
     /// Placeholder descriptor that CRIU treats as the shared PID namespace.
@@ -153,15 +152,7 @@ pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: StdioFds<'_>) -> Result<Pr
     let session = criu
         .start_jailed(environment, &binds)
         .map_err(|cause| RestoreError::Criu { images: spec.images.clone(), cause })?;
-    Ok(PreparedRestore {
-        spec,
-        session,
-        _breakpoints: FastBreakpoints::enable(),
-        stdio: numbers,
-        pid_namespace,
-        main_init: None,
-        memfds: Vec::new(),
-    })
+    Ok(PreparedRestore { spec, session, stdio: numbers, pid_namespace, main_init: None, memfds: Vec::new() })
 }
 
 /// Restores a container in one step: calls [`prepare`], then [`PreparedRestore::run`].

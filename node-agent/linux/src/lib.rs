@@ -1,5 +1,5 @@
 //! Wrappers for Linux facilities that several crates share: BPF, clocks, errors, atomic file writes, forking,
-//! `mountinfo`, perf events and pidfds.
+//! `mountinfo` and pidfds.
 
 pub mod background;
 pub mod bpf;
@@ -13,7 +13,6 @@ pub mod inodes;
 pub mod mount;
 pub mod mount_view;
 pub mod mountinfo;
-pub mod perf;
 pub mod process;
 
 /// The number of host UIDs, and of GIDs, that each container has.

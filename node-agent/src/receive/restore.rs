@@ -16,7 +16,6 @@ use crate::transfer::TaskMetadata;
 use agent_core::InstanceEvent;
 use agent_core::counters::Totals;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use container_checkpoint::criu::FastCgroupAttach;
 use container_checkpoint::sockets::wake_local_senders;
 use container_checkpoint::{SealedStore, loopback};
 use container_network::{IncomingBuffer, NetNs, OutgoingBuffer, add_loopback_address};
@@ -27,7 +26,6 @@ use dray_model::ids::InstanceId;
 use futures::future::try_join_all;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{broadcast, oneshot};
@@ -57,8 +55,6 @@ pub(crate) struct PreparedRestore {
     incoming: Option<IncomingBuffer>,
     /// Whether buffering of the task's incoming packets may have started.
     buffering: bool,
-    /// Lets the restored processes join their cgroup without delay.
-    fast_cgroup_attach: Option<FastCgroupAttach>,
     priority: Option<FreezePriority>,
 }
 
@@ -98,36 +94,27 @@ impl PreparedRestore {
             sidecars: Vec::new(),
             share_processes: task.template.share_process_namespace,
             buffering: false,
-            fast_cgroup_attach: None,
             priority: None,
         })
     }
 
-    /// Gives the incoming task CPU priority and speeds up moving its processes into their cgroup. Called just
-    /// before the source node freezes the task: the setup is too slow to do during the freeze, but must not
-    /// stay in effect for long.
-    pub(crate) async fn prepare_for_freeze(&mut self, uses_criu: bool) {
+    /// Gives the incoming task CPU priority. Called just before the source node freezes the task: the
+    /// setup is too slow to do during the freeze, but must not stay in effect for long.
+    pub(crate) async fn prepare_for_freeze(&mut self) {
         if self.priority.is_some() {
             return;
         }
-        let cgroup = self.target.machine.cgroup(&self.id);
-        let Some(dir) = cgroup.dirs().next().map(Path::to_owned) else { return };
-        let (target, id) = (self.target.clone(), self.id.clone());
-        let prepared = tokio::task::spawn_blocking(move || {
-            let priority = FreezePriority::new(&target.machine, &target.node, &id);
-            (priority, uses_criu.then(|| FastCgroupAttach::enable(&[dir]).wait_until_ready()))
-        });
+
+        let target = self.target.clone();
+        let id = self.id.clone();
+        let prioritize = move || FreezePriority::new(&target.machine, &target.node, &id);
         // A failure only slows down the restore.
-        if let Ok((priority, fast_attach)) = prepared.await {
-            self.priority = Some(priority);
-            self.fast_cgroup_attach = fast_attach;
-        }
+        self.priority = tokio::task::spawn_blocking(prioritize).await.ok();
     }
 
     /// Undoes [`PreparedRestore::prepare_for_freeze`], in case the source has postponed its freeze.
     pub(crate) fn on_precopy_round(&mut self) {
         self.priority = None;
-        self.fast_cgroup_attach = None;
     }
 
     /// Starts buffering the packets that this node sends to the task, once the migration's source has frozen
@@ -232,9 +219,6 @@ impl PreparedRestore {
         }
         // Runs while CRIU creates the processes, none of which has executed yet.
         route_flows(&self.target.machine, &received.metadata).await?;
-        let fast_attach = self.fast_cgroup_attach.take();
-        // The drop joins a thread, so it blocks.
-        tokio::task::spawn_blocking(move || drop(fast_attach));
         self.await_processes(std::mem::take(&mut received.memory)).await?;
         target.machine.failpoint("target-restoring").await?;
         let namespace = netns_of(&init)?;

@@ -89,7 +89,7 @@ pub(crate) async fn receive_all(
             }
             Some(Message::Freezing(_)) => {
                 inbox.is_precopy = false;
-                ready.prepare_for_freeze(!inbox.pre_restore.is_used()).await;
+                ready.prepare_for_freeze().await;
                 respond(responses, migrate_response::Message::Ready(unix_us())).await;
             }
             Some(Message::End(end)) => return inbox.finish(end.bytes, clock).await,

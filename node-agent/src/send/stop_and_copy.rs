@@ -40,7 +40,7 @@ pub(super) async fn send_final_state(
     let (began_us, started) = (unix_us(), Instant::now());
     let id = &candidate.member.instance;
     if are_flows_stale(&dumped) {
-        dumped.flows = external_flows(source, id, Duration::ZERO);
+        dumped.flows = external_flows(source, id);
     }
     let totals = final_totals(&source.machine, candidate);
     let SentFiles { mut trees, mut volumes, began_us: files_us, took: files } =
@@ -135,15 +135,10 @@ fn sidecar_metadata(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<Strin
 
 /// Lists the frozen task's connections to hosts outside the cluster in the background. The kernel walks its whole
 /// conntrack table, which takes milliseconds even if it is empty.
-pub(super) fn external_flows(
-    source: &MigrationSource,
-    id: &InstanceId,
-    delay: Duration,
-) -> JoinHandle<Result<Vec<Flow>>> {
+pub(super) fn external_flows(source: &MigrationSource, id: &InstanceId) -> JoinHandle<Result<Vec<Flow>>> {
     let (machine, task) = (source.machine.clone(), source.node.task(id));
     tokio::task::spawn_blocking(move || {
         let task = task?;
-        std::thread::sleep(delay);
         Ok(machine.network()?.flows(task.ip, task.floating_ip.map(|ip| ip.address))?)
     })
 }

@@ -3,9 +3,7 @@
 //! Each RPC session has its own `criu swrk` process and exchanges protobuf messages with it over a socket
 //! pair.
 
-mod breakpoints;
 pub mod cache;
-pub mod cgroup_attach;
 mod cgroups;
 pub mod cow;
 pub mod executables;
@@ -25,9 +23,7 @@ mod sys;
 pub mod wire;
 pub mod zombies;
 
-pub use breakpoints::FastBreakpoints;
 pub use cache::{KernelCache, KernelCacheError};
-pub use cgroup_attach::FastCgroupAttach;
 pub use launch::{Criu, CriuError, CriuVersion};
 pub use namespaces::SharedNamespaces;
 pub use session::{

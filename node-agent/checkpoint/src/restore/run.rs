@@ -11,7 +11,7 @@ use nix::unistd::Pid;
 use super::{RestoreError, RestorePhases, RestoredContainer};
 use checkpoint_criu::join::NamespaceJoiner;
 use checkpoint_criu::session::{CriuEvent, CriuNotification, CriuSessionError, HookRefusal, HookResult};
-use checkpoint_criu::{FastCgroupAttach, SharedNamespaces, refusal};
+use checkpoint_criu::{SharedNamespaces, refusal};
 use checkpoint_fixups::cgroups::CgroupTree;
 use checkpoint_fixups::locks::{self, HeldLock};
 use checkpoint_fixups::terminals::Terminal;
@@ -50,9 +50,6 @@ pub(super) struct RestoreRun<'a> {
     joins: Option<(i32, SharedNamespaces)>,
     joiner: Option<NamespaceJoiner>,
     tracer: Option<RestoreTracer>,
-    /// Keeps moving a process into a cgroup fast until the restored init is in its cgroups. It is dropped
-    /// then, because later hooks may fork and need a single-threaded process.
-    fast_attach: Option<FastCgroupAttach>,
     hook: &'a mut dyn FnMut(CriuNotification) -> HookResult,
     init: Option<i32>,
     since: Instant,
@@ -79,7 +76,6 @@ impl<'a> RestoreRun<'a> {
             joins: main.zip(spec.shares),
             joiner: None,
             tracer: None,
-            fast_attach: Some(FastCgroupAttach::enable(&spec.cgroups)),
             hook,
             init: None,
             since: Instant::now(),
@@ -248,7 +244,6 @@ impl<'a> RestoreRun<'a> {
             fs::write(dir.join("cgroup.procs"), init.to_string())
                 .path_context("move the restored init to cgroup", dir)
         });
-        self.fast_attach = None;
         entered.map_err(|error| refusal(&error))
     }
 

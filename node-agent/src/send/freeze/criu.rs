@@ -2,7 +2,6 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use container_checkpoint::dump::DumpPhases;
@@ -22,9 +21,6 @@ impl FreezeEngine for CriuEngine {
     type Scanned = Scans;
     type Checked = Scans;
 
-    /// At first, the last pages, the files and the snapshot keep two CPUs busy. Listing the connections
-    /// after that still ends before the shortest dump does.
-    const FLOWS_DELAY: Duration = Duration::from_millis(7);
     /// CRIU links the deleted files.
     const WRITES_TO_VOLUMES: bool = true;
 

@@ -1,7 +1,7 @@
 //! Pre-restore's part in the steps of a freeze.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use checkpoint_prerestore::{Error, FrozenScan, StoppedThreads, Unsupported, Update};
@@ -35,7 +35,6 @@ impl FreezeEngine for Box<PreRestoreEngine> {
     type Scanned = Result<FrozenScan, Error>;
     type Checked = Described;
 
-    const FLOWS_DELAY: Duration = Duration::ZERO;
     const WRITES_TO_VOLUMES: bool = false;
 
     fn prepare(_: &Freeze) -> Result<()> {

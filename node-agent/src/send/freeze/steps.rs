@@ -114,8 +114,6 @@ pub(super) trait FreezeEngine: Into<Engine> + Send {
     type Scanned: Send;
     type Checked;
 
-    /// How long into the dump the external connections are listed.
-    const FLOWS_DELAY: Duration;
     const WRITES_TO_VOLUMES: bool;
 
     fn prepare(freeze: &Freeze) -> Result<Self::Prepared>;
@@ -283,7 +281,7 @@ impl Freeze {
         let sent_before = trees.sent_bytes();
         let (on_dumped, dumped) = mpsc::channel();
         let trees = spawn_blocking(move || trees.finish(volumes, &dumped));
-        let flows = external_flows(&self.source, self.id(), E::FLOWS_DELAY);
+        let flows = external_flows(&self.source, self.id());
 
         let result = engine.dump(self, stopped.engine, checked);
         let _has_stopped_waiting = on_dumped.send(());
