@@ -84,6 +84,7 @@ pub struct Report {
     took: Duration,
     tasks: usize,
     migrations: usize,
+    longest_freeze: u64,
     web: Traffic,
     transactions: u64,
     longest_transaction: u64,
@@ -92,13 +93,23 @@ pub struct Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Report { load, took, tasks, migrations, web, transactions, longest_transaction, longest_outside } =
-            self;
+        let Report {
+            load,
+            took,
+            tasks,
+            migrations,
+            longest_freeze,
+            web,
+            transactions,
+            longest_transaction,
+            longest_outside,
+        } = self;
         let (seconds, websockets) = (took.as_secs(), load.websockets);
         let Traffic { requests, messages, longest_ms, .. } = web;
         write!(
             f,
             "{tasks} tasks migrated {migrations} times in {seconds} s: 0 failed requests, 0 broken connections, 0 restarts.\n  \
+             The longest freeze was {longest_freeze} ms.\n  \
              {requests} HTTPS requests, and {messages} messages on {websockets} WebSockets: the longest wait was {longest_ms} ms.\n  \
              {transactions} PostgreSQL transactions: {longest_transaction} ms. A connection to an outside server: {longest_outside} ms."
         )
@@ -140,11 +151,13 @@ pub fn check(site: &dyn Site, load: Load, reboot: impl FnOnce() -> Result<()>) -
     let tasks: Vec<Task> = list(site, "tasks")?;
     let restarted: Vec<_> = tasks.iter().filter(|task| task.restarts > 0).map(|task| &task.name).collect();
     ensure!(restarted.is_empty(), "restarted: {restarted:?}");
+    let migrations = list::<Migration>(site, "migrations")?.split_off(earlier);
     Ok(Report {
         load,
         took,
         tasks: tasks.len(),
-        migrations: list::<Migration>(site, "migrations")?.len() - earlier,
+        migrations: migrations.len(),
+        longest_freeze: migrations.iter().map(|migration| migration.freeze_us / 1000).max().unwrap_or(0),
         web,
         transactions: tally.requests,
         longest_transaction: tally.max_latency_us(0, u64::MAX) / 1000,
