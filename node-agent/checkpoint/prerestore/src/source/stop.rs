@@ -23,6 +23,9 @@ const POLL_INTERVAL: Duration = Duration::from_micros(30);
 /// How long threads get to leave a vDSO that will be replaced. One that spins on the clock needs several tries.
 const VDSO_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// How long the child of a vfork(2) gets to call exec without the help of other threads.
+const VFORK_TIMEOUT: Duration = Duration::from_millis(20);
+
 /// The threads of a frozen container, by their IDs on the host.
 pub struct StoppedThreads {
     registers: BTreeMap<i32, Registers>,
@@ -34,6 +37,8 @@ pub struct StoppedThreads {
 struct Stopper {
     vdso_deadline: Option<Instant>,
     interrupted: BTreeSet<i32>,
+    /// The threads that have been slow to return from vfork(2). Once stopped, they stay so.
+    spawners: BTreeSet<i32>,
     stopped: BTreeMap<i32, Registers>,
 }
 
@@ -65,19 +70,39 @@ impl Stopper {
 
         // A thread may create another until it has stopped.
         while self.interrupt_running(freezer)? {
-            loop {
-                if Instant::now() > deadline {
-                    return Err(io::Error::new(ErrorKind::TimedOut, "a thread didn't stop in time").into());
-                }
-                if self.interrupted.is_empty() {
-                    break;
-                }
-                self.poll()?;
-            }
+            self.wait_for_stops(freezer, deadline)?;
         }
 
         freezer.freeze(FREEZE_TIMEOUT)?;
         Ok(self.stopped)
+    }
+
+    fn wait_for_stops(&mut self, freezer: &Freezer, deadline: Instant) -> Result<()> {
+        let mut since = Instant::now();
+        while Instant::now() < deadline {
+            if self.interrupted.is_empty() {
+                return Ok(());
+            }
+            if since.elapsed() > VFORK_TIMEOUT {
+                self.help_vfork_children(freezer)?;
+                since = Instant::now();
+            }
+            self.poll()?;
+        }
+        Err(io::Error::new(ErrorKind::TimedOut, "a thread didn't stop in time").into())
+    }
+
+    /// Lets the stopped threads run again if a child may be waiting for one, as for the other end of a FIFO.
+    fn help_vfork_children(&mut self, freezer: &Freezer) -> Result<()> {
+        let sharing = sharing_address_space(&freezer.pids()?).into_iter().flat_map(threads);
+        let waiting: Vec<_> = sharing.filter(|tid| self.interrupted.contains(tid)).collect();
+        if waiting.is_empty() {
+            return Ok(());
+        }
+
+        self.spawners.extend(waiting);
+        self.stopped.retain(|tid, _| self.spawners.contains(tid) || ptrace::detach(*tid).is_err());
+        Ok(())
     }
 
     /// Returns whether any thread was still running.
