@@ -72,6 +72,18 @@ impl RecentlyDirty {
     }
 }
 
+/// Lets the reads end that the first scan has met. Otherwise the next scans would recheck all memory.
+pub(super) fn wait_for_reads<'a>(processes: impl Iterator<Item = &'a mut RecentlyDirty>) {
+    let readers: Vec<_> = processes.filter(|recent| !recent.is_empty()).collect();
+    if !readers.is_empty() {
+        std::thread::sleep(DIRECT_READ_MAX);
+    }
+
+    for recent in readers {
+        recent.batches.clear();
+    }
+}
+
 /// Whether the process uses direct I/O, so that a device may write to its memory. Returns false if `/proc`
 /// can't be read, which means that the process is exiting.
 pub(super) fn uses_direct_io(pid: i32) -> bool {

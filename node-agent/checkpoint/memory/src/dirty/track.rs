@@ -1,10 +1,10 @@
 //! Dirty-page scans across all processes of a container.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::time::Instant;
-use std::{io, thread};
 
-use super::direct::{DIRECT_READ_MAX, RecentlyDirty, uses_direct_io};
+use super::direct::{uses_direct_io, wait_for_reads};
 use super::maps::is_shared_memory;
 use super::memfds::Memfds;
 use super::process::{ProcessIdentity, sharing_address_space};
@@ -48,7 +48,7 @@ impl DirtyPageTracker {
     }
 
     /// Finds the present pages, and those dirtied since the last scan. The first scan reports all pages as
-    /// dirty, and takes [`DIRECT_READ_MAX`] longer if a process uses direct I/O. The container may be running or
+    /// dirty, and takes two seconds longer if a process uses direct I/O. The container may be running or
     /// frozen; if it was frozen before the scan started, the result is exact and complete.
     ///
     /// # Errors
@@ -94,7 +94,7 @@ impl DirtyPageTracker {
             }
         }
         if is_first {
-            self.wait_for_direct_reads();
+            wait_for_reads(self.tracked.values_mut().map(|tracked| &mut tracked.recent));
         }
         let in_memory = self.memfds.ids().filter(|[device, _]| is_shared_memory(*device));
         let taken: Vec<u64> = in_memory.map(|[_, inode]| inode).collect();
@@ -170,17 +170,6 @@ impl DirtyPageTracker {
         self.shared.record_zero(pid, pages);
         if let Some(tracked) = self.tracked.get_mut(&pid) {
             tracked.record_zero(pages);
-        }
-    }
-
-    /// Waits for in-flight direct I/O reads after the first dirty-page scan. Without the wait, the next scan
-    /// would have to recheck every page that the first found dirty, so all memory would be sent a second
-    /// time.
-    fn wait_for_direct_reads(&mut self) {
-        let mut recent = self.tracked.values_mut().map(|tracked| &mut tracked.recent);
-        if recent.any(|recent| !recent.is_empty()) {
-            thread::sleep(DIRECT_READ_MAX);
-            self.tracked.values_mut().for_each(|tracked| tracked.recent = RecentlyDirty::default());
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::Instant;
 use checkpoint_process::ranges::{Ranges, Span};
 
 use super::DirtyTracking;
-use super::direct::uses_direct_io;
+use super::direct::{uses_direct_io, wait_for_reads};
 use super::pagemap::{Pagemap, ScannedPages};
 use super::process::ProcessIdentity;
 use super::tracked::TrackedProcess;
@@ -49,6 +49,11 @@ impl WriteTracker {
 
         found.written = found.written.union(&again);
         Ok(found)
+    }
+
+    /// Waits for direct I/O, if any process uses it. Call this only between the first scan and the first read.
+    pub fn wait_for_direct_reads<'a>(trackers: impl Iterator<Item = &'a mut Self>) {
+        wait_for_reads(trackers.map(|tracker| &mut tracker.tracked.recent));
     }
 
     /// Scans a frozen process. `files` are those of its mappings that have a file.

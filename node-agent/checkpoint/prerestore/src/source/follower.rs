@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
+use checkpoint_memory::dirty::WriteTracker;
 use checkpoint_process::threads::map_in_parallel;
 use tracing::instrument;
 
@@ -66,6 +67,7 @@ impl Follower {
 
     /// Scans the running container. Returns at most how many bytes of memory the next round sends.
     pub(super) fn scan(&mut self) -> Result<u64> {
+        let is_first = self.originals.is_empty();
         let container = self.running_container()?;
         let resolver = Resolver::new(&self.spec);
 
@@ -75,6 +77,10 @@ impl Follower {
                 self.originals.insert(process.id, original);
             }
         }
+        if is_first {
+            WriteTracker::wait_for_direct_reads(self.originals.values_mut().map(|one| &mut one.tracker));
+        }
+
         self.shared.find(&resolver);
         self.shared.compare_running();
 

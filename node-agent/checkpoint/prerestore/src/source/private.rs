@@ -28,7 +28,7 @@ pub(super) struct Original {
     pub(super) present: Ranges,
     /// The pages that have been read for the copy, and not written since.
     clean: Ranges,
-    tracker: WriteTracker,
+    pub(super) tracker: WriteTracker,
 }
 
 /// What the source knows of a process of the copy.
