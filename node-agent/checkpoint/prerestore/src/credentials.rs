@@ -15,6 +15,7 @@ use crate::error::{Error, Result, require};
 use crate::script::{Script, call};
 
 const CAP_SETPCAP: u64 = 1 << 8;
+const MODE_BITS: u32 = 0o7777;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Credentials {
@@ -136,18 +137,18 @@ impl Owner {
         Ok(Self {
             user: spec.inside(file.uid())?,
             group: spec.inside(file.gid())?,
-            mode: file.mode() & 0o777,
+            mode: file.mode() & MODE_BITS,
         })
     }
 
     pub(crate) fn of_inode(inode: &KernelStruct, spec: &SourceSpec) -> Result<Self> {
-        let mode = inode.get::<u32>("i_mode")? & 0o777;
+        let mode = inode.get::<u32>("i_mode")? & MODE_BITS;
         Ok(Self { user: spec.user(inode, "i_uid")?, group: spec.user(inode, "i_gid")?, mode })
     }
 
     pub(crate) fn restore(self, fd: i32, script: &mut Script) {
         call!(script, fchown(fd, self.user, self.group));
-        call!(script, fchmod(fd, self.mode & 0o777));
+        call!(script, fchmod(fd, self.mode & MODE_BITS));
     }
 }
 

@@ -53,6 +53,8 @@ pub enum Unsupported {
     Platform,
     #[error("replacing a vDSO that is in use, or that has been moved")]
     Vdso,
+    #[error("a modified vDSO")]
+    ModifiedVdso,
     #[error("objects of the host's user or group {0}")]
     HostId(u32),
     #[error("a task whose last pre-restore was aborted in the freeze")]
@@ -67,6 +69,8 @@ pub enum Unsupported {
     ClockDrift,
     #[error("a change to {0:?} during the migration")]
     ChangedPath(PathBuf),
+    #[error("a mount that has been moved away from {0:?}")]
+    MovedMount(PathBuf),
     #[error("this much queued data or memory in files outside the image")]
     Size,
 

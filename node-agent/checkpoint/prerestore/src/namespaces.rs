@@ -9,6 +9,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use dray_linux::mount_view::MountView;
+use dray_linux::mountinfo;
 use serde::{Deserialize, Serialize};
 
 use crate::container::Process;
@@ -28,6 +29,8 @@ pub(crate) struct DevLinks(BTreeMap<CString, CString>);
 
 impl Namespaces {
     pub(crate) fn read(init: &Process, mounts: &[PathBuf]) -> Result<Self> {
+        ensure_in_place(init, mounts)?;
+
         let names = init.task().follow("nsproxy", "nsproxy")?.follow("uts_ns", "uts_namespace")?;
         let hostname = CStr::from_bytes_until_nul(names.bytes("name.nodename")?).map_err(io::Error::other)?;
 
@@ -78,5 +81,17 @@ impl DevLinks {
 
     fn without<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = (&'a CString, &'a CString)> {
         self.0.iter().filter(|(name, target)| other.0.get(*name) != Some(target))
+    }
+}
+
+/// Renaming a directory moves the mounts below it, and the target would put them back.
+fn ensure_in_place(init: &Process, mounts: &[PathBuf]) -> Result<()> {
+    let view = MountView::of(init.pid)?;
+    let table = fs::read_to_string(view.dir().join("mountinfo"))?;
+    let points: Vec<_> = mountinfo::mounts(&table).map(|mount| mount.point).collect();
+
+    match mounts.iter().find(|path| !points.contains(path)) {
+        Some(path) => Err(Unsupported::MovedMount(path.clone()).into()),
+        None => Ok(()),
     }
 }

@@ -60,6 +60,7 @@ pub(crate) enum Step {
 
     /// Keeps a source from replacing any other file by a socket.
     ExpectSocket(CString),
+    ExpectAffinity(Vec<u8>),
     // These need the tracer's privileges on the host.
     ResizeBuffers {
         fd: i32,

@@ -7,7 +7,7 @@ use checkpoint_inspect::spec::RestoreSecurityContext;
 use checkpoint_process::kernel::KernelStruct;
 use checkpoint_process::sys::process::robust_list;
 use checkpoint_process::sys::sched::io_priority;
-use rustix::thread::{Pid, sched_getaffinity};
+use rustix::thread::{CpuSet, Pid, sched_getaffinity};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
@@ -15,7 +15,7 @@ use crate::Id;
 use crate::container::{Process, SourceSpec, Thread};
 use crate::credentials::Credentials;
 use crate::error::{Error, Result, Unsupported, require};
-use crate::script::{Script, call};
+use crate::script::{Script, Step, call};
 use crate::signals::Pending;
 
 /// `PFA_NO_NEW_PRIVS`, and the four `PFA_SPEC_*` flags that `PR_SET_SPECULATION_CTRL` sets.
@@ -121,14 +121,15 @@ impl Scheduling {
         let policy = task.get("policy")?;
         require(POLICIES.contains(&policy), Unsupported::Scheduling)?;
         let reset = if task.is_set("sched_reset_on_fork")? { libc::SCHED_RESET_ON_FORK } else { 0 };
-        let is_pinned = sched_getaffinity(Pid::from_raw(*tid))? != sched_getaffinity(None)?;
+        let cpus = sched_getaffinity(Pid::from_raw(*tid))?;
+        let is_pinned = cpus != sched_getaffinity(None)?;
 
         Ok(Self {
             policy: policy | reset,
             nice: task.get::<i32>("static_prio")? - PRIORITY_OF_NICE_0,
             io_priority: if task.is_set("io_context")? { io_priority(*tid)? } else { None },
             timer_slack_ns: task.get("timer_slack_ns")?,
-            affinity: if is_pinned { Some(ByteBuf::from(task.bytes("cpus_mask")?)) } else { None },
+            affinity: is_pinned.then(|| mask_of(&cpus).into()),
         })
     }
 
@@ -149,6 +150,7 @@ impl Scheduling {
         }
         if let Some(mask) = &self.affinity {
             call!(script, sched_setaffinity(0, mask.len(), &mask[..]));
+            script.push(Step::ExpectAffinity(mask.to_vec()));
         }
         Ok(())
     }
@@ -156,4 +158,33 @@ impl Scheduling {
 
 pub(crate) fn name(task: &KernelStruct) -> io::Result<CString> {
     Ok(CStr::from_bytes_until_nul(task.bytes("comm")?).map_err(io::Error::other)?.into())
+}
+
+/// sched_setaffinity(2) ignores the CPUs that the node lacks.
+pub(crate) fn expect_affinity(tid: i32, mask: &[u8]) -> Result<()> {
+    let cpus = sched_getaffinity(Pid::from_raw(tid))?;
+    require(mask_of(&cpus) == mask, Error::Differs("the CPU affinity".to_owned()))
+}
+
+fn mask_of(cpus: &CpuSet) -> Vec<u8> {
+    let mut mask = vec![0; CpuSet::MAX_CPU / 8];
+    for cpu in 0..CpuSet::MAX_CPU {
+        mask[cpu / 8] |= u8::from(cpus.is_set(cpu)) << (cpu % 8);
+    }
+    mask
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_cpu_is_a_difference() {
+        let mut cpus = sched_getaffinity(None).unwrap();
+        assert!(expect_affinity(0, &mask_of(&cpus)).is_ok());
+
+        cpus.set(CpuSet::MAX_CPU - 1);
+        rustix::thread::sched_setaffinity(None, &cpus).unwrap();
+        assert!(matches!(expect_affinity(0, &mask_of(&cpus)), Err(Error::Differs(_))));
+    }
 }

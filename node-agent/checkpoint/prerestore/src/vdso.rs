@@ -19,6 +19,7 @@ use elf::endian::LittleEndian;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
+use crate::container::Process;
 use crate::error::{Error, Result, Unsupported, require};
 use crate::mappings::{self, Listing};
 use crate::process::auxiliary_vector;
@@ -56,6 +57,12 @@ pub(crate) struct Replacement {
 pub fn vdso_image() -> io::Result<Vec<u8>> {
     let pid = std::process::id().cast_signed();
     read_memory(pid, KernelThread::get(pid)?.vdso()?)
+}
+
+/// Fails if a process has patched its vDSO, as tools that fake the time do. `image` is the kernel's.
+pub(crate) fn ensure_unmodified(process: &Process, image: &[u8]) -> Result<()> {
+    let own = read_memory(process.pid, process.threads[0].handle.vdso()?)?;
+    require(own == image, Unsupported::ModifiedVdso)
 }
 
 impl Proxy {

@@ -7,10 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use super::Stage;
 use super::read::RawFile;
-use super::socket::{BUFFER_BYTES_MAX, CLOSED, ESTABLISHED, LISTENING, RawSocket, Settings, require_unset};
+use super::socket::{
+    BUFFER_BYTES_MAX, CLOSED, ESTABLISHED, LISTENING, RawSocket, SO_BUF_LOCK, Settings, require_unset,
+    resize_buffers,
+};
 use super::tcp::{self, Connection, SYN_SENT};
-use crate::error::{Error, Result, Unsupported, require};
-use crate::script::{Script, Step, call};
+use crate::error::{Result, Unsupported, require};
+use crate::script::{Script, call};
 
 /// The options that restoring a socket changes, or that would keep its queue from filling.
 const SET_LAST: [(i32, i32); 4] = [
@@ -19,7 +22,6 @@ const SET_LAST: [(i32, i32); 4] = [
     (libc::SOL_SOCKET, SO_BUF_LOCK),
     (libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT),
 ];
-const SO_BUF_LOCK: i32 = 72;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct InetSocket {
@@ -53,11 +55,8 @@ enum Role {
 
 impl InetSocket {
     pub(super) fn read(socket: &RawSocket, raw: &RawFile<'_>) -> Result<Self> {
-        /// `SOCK_SNDBUF_LOCK` and `SOCK_RCVBUF_LOCK`, which say that the task has chosen a size.
-        const BUFFER_LOCKS: u8 = 0b11;
         const BOTH_WAYS: u8 = 0b11;
 
-        check_features(socket)?;
         let sock = &socket.sock;
         let fd = raw.duplicate()?;
         let settings = Settings::read(socket, &fd, raw)?;
@@ -80,7 +79,7 @@ impl InetSocket {
             matches!((&role, error), (_, 0) | (Role::Finished { .. }, libc::ECONNRESET | libc::EPIPE));
         require(keeps_error, Unsupported::SocketFeature("sk_err"))?;
 
-        let mut needs_buffers = sock.get::<u8>("sk_userlocks")? & BUFFER_LOCKS != 0;
+        let mut needs_buffers = socket.has_chosen_buffers()?;
         match &role {
             Role::Connection(connection) => needs_buffers |= connection.is_busy(),
             Role::Finished { .. } => {
@@ -88,9 +87,7 @@ impl InetSocket {
             }
             _ => require_unset(sock, &["sk_shutdown", "sk_ack_backlog"])?,
         }
-        let buffers = [sock.get("sk_sndbuf")?, sock.get("sk_rcvbuf")?];
-        require(buffers.iter().all(|bytes| *bytes <= BUFFER_BYTES_MAX), Unsupported::Size)?;
-        Ok(Self { local, role, settings, buffers: needs_buffers.then_some(buffers) })
+        Ok(Self { local, role, settings, buffers: needs_buffers.then_some(socket.buffers()?) })
     }
 
     pub(super) fn stage(&self) -> Stage {
@@ -165,16 +162,8 @@ pub(super) fn encode(address: SocketAddr) -> Vec<u8> {
     }
 }
 
-fn resize_buffers(fd: i32, sizes: Option<[u32; 2]>, script: &mut Script) -> Result<()> {
-    if let Some([send_bytes, receive_bytes]) = sizes {
-        require(send_bytes.max(receive_bytes) <= BUFFER_BYTES_MAX, Error::Invalid("socket buffer"))?;
-        script.push(Step::ResizeBuffers { fd, send_bytes, receive_bytes });
-    }
-    Ok(())
-}
-
 /// Refuses IP options, multicast groups, programs that choose a listener, kTLS and TCP authentication.
-fn check_features(socket: &RawSocket) -> Result<()> {
+pub(super) fn check_features(socket: &RawSocket) -> Result<()> {
     let inet = socket.read_as("inet_sock")?;
     require_unset(&inet, &["mc_list"])?;
     if inet.is_set("inet_opt")? {

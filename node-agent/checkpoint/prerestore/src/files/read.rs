@@ -1,6 +1,6 @@
 //! Reads the file tables, and finds out what each file is.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::OnceLock;
@@ -15,22 +15,22 @@ use dray_linux::process::{duplicate_fd, pidfd};
 
 use super::epoll::Epoll;
 use super::events::{EventFile, EventKind};
-use super::inet::InetSocket;
+use super::inet::{self, InetSocket};
 use super::inotify::Inotify;
 use super::locks::Lock;
 use super::pipes::Pipe;
 use super::socket::RawSocket;
-use super::unix::UnixSocket;
+use super::unix::{self, UnixSocket};
 use super::{Descriptor, FileId, Files, Object, OpenFile, SignalRecipient, Table};
-use crate::Id;
 use crate::container::{Container, Process, SourceSpec, words};
 use crate::error::{Result, Unsupported, require};
 use crate::paths::{Linked, Resolver};
+use crate::{INIT, Id};
 
 /// The number of files that are worth another thread.
 const FILES_PER_JOB: usize = 64;
 /// The copy needs a few descriptors while it is built.
-const SPARE_FDS: u64 = 16;
+const SPARE_FDS: usize = 16;
 
 /// All file tables of a container.
 pub(super) struct Survey<'a> {
@@ -86,7 +86,8 @@ struct Found {
 pub(crate) fn check(container: &Container, resolver: &Resolver) -> Result<()> {
     let untouched = Loopback::new();
     let survey = Survey::new(container, resolver, &untouched)?;
-    survey.homes.iter().try_for_each(|home| survey.open(*home)?.kind().map(drop))
+    survey.homes.iter().try_for_each(|home| survey.open(*home)?.kind().map(drop))?;
+    survey.ensure_room()
 }
 
 /// Reads the files of a frozen container, whose network must be cut off.
@@ -98,6 +99,7 @@ pub(crate) fn read(container: &Container, resolver: &Resolver, loopback: &Loopba
     });
 
     let found = found.into_iter().collect::<Result<Vec<_>>>()?;
+    survey.ensure_room()?;
 
     let mut files =
         Files { tables: survey.tables, open: Vec::new(), pipes: BTreeMap::new(), locks: Vec::new() };
@@ -112,7 +114,7 @@ pub(crate) fn read(container: &Container, resolver: &Resolver, loopback: &Loopba
         files.open.push(file);
     }
 
-    super::unix::check_connections(&files.open)?;
+    unix::check_connections(&files.open)?;
     if may_have_locks {
         let held = held_locks(&resolver.spec.container.freezer).map_err(io::Error::other)?;
         files.locks = held.into_iter().map(Lock::try_from).collect::<Result<_>>()?;
@@ -168,10 +170,21 @@ impl<'a> Survey<'a> {
             table.insert(fd, Descriptor { file, closes_on_exec: on_exec[index / 8] >> (index % 8) & 1 == 1 });
         }
 
-        require(table.len() as u64 + SPARE_FDS <= self.spec.sandbox.open_files, Unsupported::FullFileTable)?;
-
         self.tables.insert(process.id, table);
         self.pidfds.insert(process.id, pidfd(process.pid)?);
+        Ok(())
+    }
+
+    /// While it is built, a process holds a pidfd of each that it takes files from, and init holds all
+    /// files without a name.
+    fn ensure_room(&self) -> Result<()> {
+        for (&id, table) in &self.tables {
+            let donors: BTreeSet<_> = table.values().map(|one| self.homes[one.file].process.id).collect();
+            let unnamed = if id == INIT { self.resolver.unnamed_files().len() } else { 0 };
+
+            let needed = table.len() + donors.len() + unnamed + SPARE_FDS;
+            require(needed as u64 <= self.spec.sandbox.open_files, Unsupported::FullFileTable)?;
+        }
         Ok(())
     }
 
@@ -194,7 +207,12 @@ impl RawFile<'_> {
         let file_type = self.inode.get::<u32>("i_mode")? & libc::S_IFMT;
         let is_usable = self.flags()? & libc::O_PATH == 0;
         if is_usable && file_type == libc::S_IFSOCK {
-            return Ok(Kind::Socket(Box::new(RawSocket::read(&self.file)?)));
+            let socket = RawSocket::read(&self.file)?;
+            match socket.family {
+                libc::AF_UNIX => unix::check_features(&socket)?,
+                _ => inet::check_features(&socket)?,
+            }
+            return Ok(Kind::Socket(Box::new(socket)));
         }
 
         let key = [self.file.get("f_path.mnt")?, self.file.get("f_path.dentry")?];

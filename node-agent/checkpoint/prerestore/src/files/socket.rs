@@ -11,12 +11,14 @@ use serde::{Deserialize, Serialize};
 use super::read::RawFile;
 use crate::credentials::Owner;
 use crate::error::{Error, Result, Unsupported, require};
-use crate::script::{CHUNK_BYTES, Script, call};
+use crate::script::{CHUNK_BYTES, Script, Step, call};
 
 // All families use TCP's numbers for these states.
 pub(super) const ESTABLISHED: u8 = 1;
 pub(super) const CLOSED: u8 = 7;
 pub(super) const LISTENING: u8 = 10;
+
+pub(super) const SO_BUF_LOCK: i32 = 72;
 
 /// The most that the tracer's privileges give a socket's buffer.
 pub(super) const BUFFER_BYTES_MAX: u32 = 128 << 20;
@@ -48,12 +50,26 @@ impl RawSocket {
             (AF_UNIX, _) | (AF_INET | AF_INET6, (SOCK_STREAM, IPPROTO_TCP) | (SOCK_DGRAM, IPPROTO_UDP))
         );
         require(is_supported, Unsupported::SocketType { family, kind, protocol })?;
+        require_unset(&sock, &["sk_filter"])?;
         Ok(Self { state: sock.get("__sk_common.skc_state")?, sock, family, kind, protocol })
     }
 
     /// Reads the larger struct that starts with the `struct sock`.
     pub(super) fn read_as(&self, name: &str) -> Result<KernelStruct> {
         Ok(KernelStruct::read(name, self.sock.address())?)
+    }
+
+    pub(super) fn has_chosen_buffers(&self) -> Result<bool> {
+        /// `SOCK_SNDBUF_LOCK` and `SOCK_RCVBUF_LOCK`.
+        const BUFFER_LOCKS: u8 = 0b11;
+        Ok(self.sock.get::<u8>("sk_userlocks")? & BUFFER_LOCKS != 0)
+    }
+
+    /// Returns the sizes of the send and the receive buffer.
+    pub(super) fn buffers(&self) -> Result<[u32; 2]> {
+        let sizes = [self.sock.get("sk_sndbuf")?, self.sock.get("sk_rcvbuf")?];
+        require(sizes.iter().all(|bytes| *bytes <= BUFFER_BYTES_MAX), Unsupported::Size)?;
+        Ok(sizes)
     }
 
     pub(super) fn backlog(&self) -> Result<u32> {
@@ -64,7 +80,7 @@ impl RawSocket {
 impl Settings {
     pub(super) fn read(socket: &RawSocket, fd: &OwnedFd, raw: &RawFile<'_>) -> Result<Self> {
         let RawSocket { sock, family, kind, protocol, state } = socket;
-        require_unset(sock, &["sk_error_queue.qlen", "sk_filter", "sk_zckey"])?;
+        require_unset(sock, &["sk_error_queue.qlen", "sk_zckey"])?;
         // Peeking would move the offset.
         require(
             sock.get::<u32>("sk_peek_off")?.cast_signed() < 0,
@@ -130,4 +146,13 @@ pub(super) fn send(fd: i32, data: &[u8], script: &mut Script) {
         call!(script, sendto(fd, chunk, chunk.len(), libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL))
             .returning(chunk.len());
     }
+}
+
+/// Unlike `SO_SNDBUF`, this isn't capped at the target's `wmem_max`. It changes [`SO_BUF_LOCK`].
+pub(super) fn resize_buffers(fd: i32, sizes: Option<[u32; 2]>, script: &mut Script) -> Result<()> {
+    if let Some([send_bytes, receive_bytes]) = sizes {
+        require(send_bytes.max(receive_bytes) <= BUFFER_BYTES_MAX, Error::Invalid("socket buffer"))?;
+        script.push(Step::ResizeBuffers { fd, send_bytes, receive_bytes });
+    }
+    Ok(())
 }

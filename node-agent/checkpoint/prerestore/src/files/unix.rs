@@ -16,7 +16,10 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use super::read::RawFile;
-use super::socket::{BUFFER_BYTES_MAX, LISTENING, RawSocket, Settings, require_unset, send, unread_bytes};
+use super::socket::{
+    BUFFER_BYTES_MAX, LISTENING, RawSocket, SO_BUF_LOCK, Settings, require_unset, resize_buffers, send,
+    unread_bytes,
+};
 use super::tables::{Place, Tables};
 use super::{FileId, Object, OpenFile};
 use crate::Id;
@@ -31,6 +34,8 @@ pub(super) struct UnixSocket {
     address: Option<ByteBuf>,
     role: Role,
     settings: Settings,
+    /// Set if the task has chosen a size.
+    buffers: Option<[u32; 2]>,
     /// One more than the argument of shutdown(2), or zero.
     shutdown: u32,
 }
@@ -74,6 +79,22 @@ struct End<'a> {
     link: &'a Link,
 }
 
+/// Refuses datagram clients, such as those of syslog(3), and relative paths.
+pub(super) fn check_features(socket: &RawSocket) -> Result<()> {
+    let unix = socket.read_as("unix_sock")?;
+    if socket.kind == libc::SOCK_DGRAM && unix.is_set("peer")? {
+        require(socket.sock.is_set("sk_peer_cred")?, Unsupported::UnixConnection)?;
+    }
+
+    if let Some(address) = address(&unix)?
+        && let Some(path) = path_of(&address)
+    {
+        let path = Path::new(OsStr::from_bytes(path.to_bytes()));
+        require(path.is_absolute(), Unsupported::File(path.into()))?;
+    }
+    Ok(())
+}
+
 /// Fails if a connection couldn't be made again.
 pub(super) fn check_connections(files: &[OpenFile]) -> Result<()> {
     (0..files.len()).filter_map(|id| End::of(id, files)).try_for_each(|end| end.origin(files).map(drop))
@@ -113,7 +134,14 @@ impl UnixSocket {
             };
             Role::Unconnected { file: file.transpose()?, listener }
         };
-        Ok(Self { kind: socket.kind, address, role, settings, shutdown: socket.sock.get("sk_shutdown")? })
+        Ok(Self {
+            kind: socket.kind,
+            address,
+            role,
+            settings,
+            buffers: socket.has_chosen_buffers()?.then_some(socket.buffers()?),
+            shutdown: socket.sock.get("sk_shutdown")?,
+        })
     }
 
     pub(super) fn is_connection(&self) -> bool {
@@ -147,7 +175,11 @@ impl UnixSocket {
         if let Some(how) = self.shutdown.checked_sub(1) {
             call!(script, shutdown(fd, how));
         }
-        self.settings.set_options(fd, |_| true, script)
+
+        let is_lock = |option| option == (libc::SOL_SOCKET, SO_BUF_LOCK);
+        self.settings.set_options(fd, |option| !is_lock(option), script)?;
+        resize_buffers(fd, self.buffers, script)?;
+        self.settings.set_options(fd, is_lock, script)
     }
 
     fn listens_at(&self, address: &ByteBuf, maker: &Actor) -> bool {
@@ -201,6 +233,9 @@ impl<'a> End<'a> {
             (None, Some(address)) => (address, peer, self),
             _ => return Err(Unsupported::UnixConnection.into()),
         };
+
+        // Another process would have to connect, and the server would take it for its client.
+        require(server.link.maker.process.is_some(), Unsupported::UnixConnection)?;
 
         let listener = files.iter().position(|file| matches!(&file.object, Object::Unix(socket) if socket.listens_at(address, &client.link.maker)));
         Ok(Origin::Accepted {
@@ -338,6 +373,6 @@ fn bound_file(path: &CStr, socket: &OwnedFd, raw: &RawFile<'_>) -> Result<Owner>
     let found = openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT).and_then(fstat);
     let is_there = found
         .is_ok_and(|found| (found.st_dev, found.st_ino, found.st_nlink) == (bound.dev(), bound.ino(), 1));
-    require(name.is_absolute() && is_there, Unsupported::File(name.into()))?;
+    require(is_there, Unsupported::File(name.into()))?;
     Owner::of(&bound, raw.survey.spec)
 }

@@ -23,7 +23,7 @@ use crate::threads::ThreadState;
 use crate::timers::Clocks;
 use crate::tree::{self, Node};
 use crate::unnamed::{self, SmallFile};
-use crate::vdso::Proxy;
+use crate::vdso::{self, Proxy, vdso_image};
 use crate::x86_64::Registers;
 use crate::{INIT, Id, files, system_v};
 
@@ -58,6 +58,7 @@ pub(super) fn check(container: &Container, spec: &Arc<SourceSpec>) -> Result<()>
     // Zombies are left to the freeze. They are short-lived, and each newer child would look like one.
     groups(container, &[])?;
     system_v::Unclaimed::read(container.init()?)?;
+    Namespaces::read(container.init()?, &spec.container.mounts)?;
 
     let mapped = resolver.unnamed_files();
     files::check(container, &resolver)?;
@@ -139,8 +140,11 @@ impl Describer {
     ) -> Result<BTreeMap<Id, ProcessState>> {
         let ContainerScan { container, listings, resolver } = scan;
         let host = Clocks::of_host()?;
+        let kernel_vdso = vdso_image()?;
 
         let states = map_in_parallel(container.0.values(), |process| {
+            vdso::ensure_unmodified(process, &kernel_vdso)?;
+
             let listing = &listings[&process.id];
             let memory = LateMemory::read(process.pid, listing, &follower.originals[&process.id].present)?;
             let aio = listing

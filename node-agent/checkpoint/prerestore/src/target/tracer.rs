@@ -20,7 +20,7 @@ use super::batch::Batch;
 use crate::error::{Error, Result, Unsupported, require};
 use crate::script::{Script, Step};
 use crate::x86_64::{RESULT, SCRATCH, STUB, STUB_CODE, StubProgress, enter_stub, stub_progress};
-use crate::{INIT, Id, mappings, paths, signals, system_v};
+use crate::{INIT, Id, mappings, paths, signals, system_v, threads};
 
 pub(super) struct Tracer {
     tids: BTreeMap<Id, i32>,
@@ -141,6 +141,7 @@ impl Tracer {
                     .map_err(io::Error::from)?;
             }
             Step::ExpectSocket(path) => paths::expect_socket(tid, path)?,
+            Step::ExpectAffinity(mask) => threads::expect_affinity(tid, mask)?,
             Step::ChooseSegmentId(id) => system_v::choose_next_id(tid, *id)?,
         }
         Ok(())

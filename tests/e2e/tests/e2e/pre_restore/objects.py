@@ -227,6 +227,20 @@ def posix_timers():
         assert signal.sigtimedwait([signal.SIGRTMAX], 0) is None
 
 
+def affinity_buffers_and_mode():
+    cpus = {max(os.sched_getaffinity(0))}
+    thread = threading.Thread(target=time.sleep, args=[9999], daemon=True)
+    thread.start()
+    os.sched_setaffinity(thread.native_id, cpus)
+    pair = socket.socketpair()
+    pair[0].setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 50000)
+    file = os.open('/dev/shm', os.O_TMPFILE | os.O_RDWR, 0o4700)
+    yield
+    assert os.sched_getaffinity(thread.native_id) == cpus
+    assert pair[0].getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) == 100000
+    assert os.stat(file).st_mode == 0o104700
+
+
 def timerfds():
     relative, absolute, expired, disarmed = (libc.timerfd_create(1, os.O_NONBLOCK) for _ in range(4))
     later, result = int(time.monotonic()) + 1000, (ctypes.c_long * 4)()
@@ -311,6 +325,7 @@ cases = [
     unnamed_files(),
     inotify(),
     posix_timers(),
+    affinity_buffers_and_mode(),
     timerfds(),
     aio_events(),
     droppable_memory(),
