@@ -31,7 +31,7 @@ use crate::transfer::{CHUNK_BYTES, PageStreamWriter};
 use agent_core::InstanceEvent;
 use agent_core::connections::ConnectionScaler;
 use agent_core::converge::{PrecopyController, PrecopyPolicy};
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use checkpoint_prerestore::Unsupported;
 use container_checkpoint::dirty::{DirtyPageTracker, DirtyTracking};
 use container_checkpoint::verify::VerifyMode;
@@ -39,7 +39,7 @@ use dray_linux::clock::unix_ms;
 use dray_model::NodeName;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
-use dray_model::migration::{MigrationParams, MigrationStats};
+use dray_model::migration::{FreezeTrigger, MigrationParams, MigrationStats};
 use dray_model::spec::{MigrationEngine, MigrationMode, OnTimeout};
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
@@ -262,7 +262,6 @@ impl OutgoingTransfer<'_> {
         let memory = dirty_tracking(params).map(|tracking| self.memory_sender(tracking));
         let criu = CriuEngine { memory, ..CriuEngine::default() };
 
-        let has_failed = self.source.aborted_pre_restores.take(self.id).is_some();
         let is_plain = self.request.migration.is_some() && is_plain_precopy(params);
 
         match EngineChoice::new(&self.source.machine, &self.candidate, params.engine, is_plain) {
@@ -270,6 +269,7 @@ impl OutgoingTransfer<'_> {
             EngineChoice::Unsupported(cause) => self.fallback(criu).take(&cause),
             EngineChoice::PreRestore(mut source) => {
                 let mut fallback = self.fallback(criu);
+                let has_failed = self.source.aborted_pre_restores.take(self.id).is_some();
                 if has_failed && matches!(fallback, Fallback::Criu(_)) {
                     return fallback.take(&checkpoint_prerestore::Error::from(Unsupported::Aborted).into());
                 }
@@ -466,7 +466,7 @@ impl OutgoingTransfer<'_> {
 
             unsupported += u32::from(cause.is::<checkpoint_prerestore::Error>());
             if unsupported == PRE_RESTORE_ATTEMPTS {
-                block_in_place(|| kept.engine.fall_back(&cause)).map_err(failed_while_running)?;
+                self.fall_back_from_freeze(&mut kept.engine, &cause).map_err(failed_while_running)?;
                 return Ok(FreezeOutcome::Postponed(kept));
             }
             if tries == MAX_FREEZE_RETRIES || self.cancel.is_cancelled() {
@@ -483,6 +483,17 @@ impl OutgoingTransfer<'_> {
             remaining = *kept;
             tries += 1;
         }
+    }
+
+    /// CRIU has to copy all memory again. If time is too short for that, the next migration starts with CRIU.
+    fn fall_back_from_freeze(&self, engine: &mut Engine, cause: &anyhow::Error) -> Result<()> {
+        self.source.aborted_pre_restores.put(self.id, ());
+        block_in_place(|| engine.fall_back(cause))?;
+
+        let is_in_group =
+            self.request.migration.as_ref().is_some_and(|one| one.freeze == FreezeTrigger::Wait);
+        ensure!(!is_in_group, "{cause:#}, and the frozen group can't wait for CRIU's pre-copy: try again");
+        Ok(())
     }
 
     /// Sends the frozen task's state that has not been sent by the time CRIU finishes its dump.
