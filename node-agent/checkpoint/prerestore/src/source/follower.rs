@@ -184,9 +184,21 @@ impl Follower {
         Ok(order)
     }
 
+    /// Returns at most one process per address space, because a scan of one would reset the dirty pages of
+    /// the others. After vfork(2), that is the parent.
     fn running_container(&self) -> Result<Container> {
-        let pids = self.spec.container.freezer.pids()?;
-        Ok(pids.into_iter().flat_map(|pid| Process::read(pid, self.namespace)).collect())
+        let mut by_memory = BTreeMap::<u64, Vec<Process>>::new();
+        for pid in self.spec.container.freezer.pids()? {
+            if let Ok(process) = Process::read(pid, self.namespace) {
+                by_memory.entry(process.task().get("mm")?).or_default().push(process);
+            }
+        }
+
+        let owners = by_memory.into_values().filter_map(|sharing| {
+            let ids: Vec<_> = sharing.iter().map(|process| process.id).collect();
+            sharing.into_iter().find(|process| !ids.contains(&process.parent))
+        });
+        Ok(owners.collect())
     }
 
     /// Pairs each process with what is known of it, and forgets the others.
