@@ -6,9 +6,11 @@ use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
+use rustix::fs::OFlags;
+
 use super::instruction::{SYSCALL, find_instruction};
 use super::saved_state::{SavedThreadState, read_array};
-use super::wait::{Tracee, signal_to_deliver};
+use super::wait::{Tracee, open_proc_file, signal_to_deliver};
 use super::{INJECTED_SYSCALL_TIMEOUT, InjectError};
 use crate::sys::ptrace::{self, Registers, ResumeMode, StopReason};
 use dray_linux::process::{duplicate_fd, open_memory, pidfd};
@@ -63,6 +65,9 @@ impl InjectionSession {
         release()?;
         self.tracee().await_first_stop(Instant::now() + timeout)?;
         self.state = SessionState::Seized;
+
+        // If the process has called exec since, the old file shows memory that it no longer has.
+        self.memory = self.context("open memory", open_proc_file(self.pid, "mem", OFlags::RDWR))?.into();
         Ok(())
     }
 

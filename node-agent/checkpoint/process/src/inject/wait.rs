@@ -1,7 +1,7 @@
 //! Waits for a traced thread to stop.
 
 use std::ffi::CStr;
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 use std::thread;
 use std::time::Instant;
@@ -47,7 +47,7 @@ impl Tracee<'_> {
         }
     }
 
-    fn repeat_epoll(&self) -> std::io::Result<()> {
+    fn repeat_epoll(&self) -> io::Result<()> {
         let mut registers = ptrace::registers(self.pid)?;
         if is_repeatable_epoll(registers.orig_rax, registers.rax, registers.r10) {
             registers.rax = REPEAT.cast_unsigned();
@@ -99,13 +99,19 @@ pub(super) fn is_alive(thread: i32) -> bool {
 /// Reads the thread's state (proc_pid_stat(5)). The preceding `comm` field may contain anything, but only
 /// numbers follow the state.
 fn state(thread: i32) -> Option<u8> {
-    let (mut path, mut stat) = ([0; 32], [0; 128]);
-    write!(path.as_mut_slice(), "/proc/{thread}/stat").ok()?;
-    let file = open(CStr::from_bytes_until_nul(&path).ok()?, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())
-        .ok()?;
+    let mut stat = [0; 128];
+    let file = open_proc_file(thread, "stat", OFlags::RDONLY).ok()?;
     let length = read(&file, &mut stat).ok()?;
     let name_end = stat[..length].windows(2).rposition(|bytes| bytes == b") ")?;
     stat.get(name_end + 2).copied()
+}
+
+/// Does not allocate.
+pub(super) fn open_proc_file(thread: i32, name: &str, access: OFlags) -> io::Result<OwnedFd> {
+    let mut path = [0; 32];
+    write!(path.as_mut_slice(), "/proc/{thread}/{name}")?;
+    let path = CStr::from_bytes_until_nul(&path).map_err(|_| io::ErrorKind::InvalidFilename)?;
+    Ok(open(path, access | OFlags::CLOEXEC, Mode::empty())?)
 }
 
 /// Returns the signal to deliver when resuming a thread from `stop`, or 0 for none.
