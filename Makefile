@@ -21,7 +21,7 @@ BINARIES := -p dray-scheduler -p dray-node-agent -p dray-hollow -p clusterctl -p
 # What `make demo` runs, and no more: it is the first thing that somebody builds.
 DEMO := --bin dray-scheduler --bin dray-node-agent --bin clusterctl --bin dray-demo
 
-.PHONY: help setup api-tools console console-tools images caddy demo dist sim soak fuzz test test-all campaigns test-api test-upgrade test-vm programs lint lint-docs check bench replay book clean
+.PHONY: help setup api-tools console console-tools images caddy demo dist sim soak fuzz test test-all test-criu campaigns test-api test-upgrade test-vm programs lint lint-docs check bench replay book clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' Makefile
@@ -73,9 +73,9 @@ sim: ## ten thousand runs of the simulated cluster (SEEDS=N, FIRST=SEED for othe
 	cargo build --locked --release -p dray-sim
 	target/release/dray-sim --first $(or $(FIRST),1) --seeds $(or $(SEEDS),10000)
 
-soak: images caddy ## migrations of mixed workloads, each with a random fault (N=MIGRATIONS, FIRST=SEED, ENGINE=auto); or UNATTENDED=MINUTES of failing machines
+soak: images caddy ## migrations of mixed workloads, each with a random fault (N=MIGRATIONS, FIRST=SEED, ENGINE=criu); or UNATTENDED=MINUTES of failing machines
 	cargo build --locked --release $(BINARIES)
-	target/release/dray-soak --engine $(or $(ENGINE),criu) --migrations $(or $(N),50) --first $(or $(FIRST),1) $(if $(UNATTENDED),--unattended $(UNATTENDED))
+	target/release/dray-soak --engine $(or $(ENGINE),auto) --migrations $(or $(N),50) --first $(or $(FIRST),1) $(if $(UNATTENDED),--unattended $(UNATTENDED))
 
 fuzz: ## fuzz the parsers of untrusted input (MINUTES=N for each target, TARGETS=NAMES)
 	command -v cargo-fuzz >/dev/null || cargo install --locked --root $(TOOLS) cargo-fuzz
@@ -88,7 +88,10 @@ test: images caddy api-tools console-tools ## unit, simulation and end-to-end te
 # `make test` runs few repetitions of the tests that repeat. These variables make it run them all.
 test-all: export DRAY_FULL_TESTS := 1
 test-all: export PROPTEST_CASES := 256
-test-all: test lint-docs test-api test-upgrade programs sim soak campaigns fuzz test-vm ## everything, also what takes hours
+test-all: test test-criu lint-docs test-api test-upgrade programs sim soak campaigns fuzz test-vm ## everything, also what takes hours
+
+test-criu: test ## the end-to-end tests again, with CRIU for each `clusterctl migrate` that names no engine
+	DRAY_TEST_ENGINE=criu cargo test --locked -p dray-e2e --test e2e -- --skip pre_restore::
 
 campaigns: images caddy console-tools ## hundreds of migrations of workloads that check their own data; stale replicas; backups through outages; runbooks; the console's views; fault coverage of the simulation
 	deploy/host/install-tools.sh mkfs.xfs:xfsprogs

@@ -138,7 +138,7 @@ enum Engine {
     Auto = wire::MigrationEngine::Auto as isize,
     /// Dump and restore the processes while the task is frozen
     Criu = wire::MigrationEngine::Criu as isize,
-    /// Build the processes while the task runs, for a much shorter freeze (experimental)
+    /// Build the processes while the task runs, for a much shorter freeze
     Prerestore = wire::MigrationEngine::Prerestore as isize,
 }
 

@@ -672,9 +672,9 @@ pub struct MigrationPolicy {
 #[serde(rename_all = "lowercase")]
 pub enum MigrationEngine {
     /// Pre-restore if it supports the task, and otherwise CRIU.
+    #[default]
     Auto,
     /// CRIU dumps and restores the processes during the freeze.
-    #[default]
     Criu,
     /// The processes are built while the task runs, and only completed during the freeze.
     PreRestore,

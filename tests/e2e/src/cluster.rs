@@ -46,6 +46,8 @@ pub struct Cluster {
     clusterctl: PathBuf,
     /// Whether daemons that start from now on simulate the next release.
     simulates_next: bool,
+    /// The engine of each `clusterctl migrate` that names none. `DRAY_TEST_ENGINE` sets it for all tests.
+    engine: Option<String>,
     markers: ClusterMarkers,
     pub(crate) baseline: LinkBaseline,
     /// Lock on the cluster's name, held while the cluster runs.
@@ -60,6 +62,14 @@ pub fn with_cluster(
     body: impl FnOnce(&mut Cluster) -> Result<()>,
 ) -> Result<()> {
     run(name, size, NodeOptions::default(), body)
+}
+
+/// Like [`with_cluster`], but `clusterctl migrate` uses CRIU unless it names an engine.
+pub fn with_criu(name: &str, size: ClusterSize, body: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
+    with_cluster(name, size, |cluster| {
+        cluster.engine = Some("criu".to_owned());
+        body(cluster)
+    })
 }
 
 /// Like [`with_cluster`], but limits the CPU and memory available to each node's tasks. The limits use manifest
@@ -179,6 +189,7 @@ impl Cluster {
             layout,
             clusterctl: built_binary("clusterctl")?,
             simulates_next: false,
+            engine: std::env::var("DRAY_TEST_ENGINE").ok(),
             markers: ClusterMarkers::default(),
             baseline: LinkBaseline::default(),
             _lock: lock,
@@ -355,6 +366,12 @@ impl Cluster {
             .env("DRAY_LOCAL_DIR", self.dir())
             .env("DRAY_FAILPOINTS", self.dir().join("failpoints"))
             .env("DRAY_CRIU_LOGS", self.criu_logs());
+        if let Some(engine) = &self.engine
+            && arguments.first() == Some(&"migrate")
+            && !arguments.iter().any(|argument| argument.starts_with("--engine"))
+        {
+            command.args(["--engine", engine]);
+        }
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         Ok(command)
     }

@@ -19,7 +19,6 @@ pub mod background;
 pub mod churn;
 pub mod client;
 pub mod cluster;
-pub mod criu_log;
 pub mod identifiers;
 pub mod interrupt;
 pub mod link;

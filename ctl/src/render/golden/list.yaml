@@ -42,7 +42,7 @@ items:
       verify: state
       automatic: true
       fallback: none
-      engine: criu
+      engine: auto
     update:
       order: stopFirst
       parallelism: 1
@@ -457,7 +457,7 @@ items:
         verify: state
         automatic: true
         fallback: none
-        engine: criu
+        engine: auto
       update:
         order: stopFirst
         parallelism: 1
@@ -532,7 +532,7 @@ items:
         verify: state
         automatic: true
         fallback: none
-        engine: criu
+        engine: auto
       update:
         order: stopFirst
         parallelism: 1
@@ -594,7 +594,7 @@ items:
         verify: state
         automatic: true
         fallback: none
-        engine: criu
+        engine: auto
       update:
         order: stopFirst
         parallelism: 1

@@ -4,7 +4,7 @@
 use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
-use dray_e2e::cluster::{Cluster, with_cluster, with_handover};
+use dray_e2e::cluster::{Cluster, with_cluster, with_criu, with_handover};
 use dray_e2e::{short_or_full, wait};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -17,7 +17,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 fn local_connections_and_locks_survive_migration_and_crashes() -> Result<()> {
-    with_cluster("hard", TWO_NODES, |cluster| {
+    with_criu("hard", TWO_NODES, |cluster| {
         cluster.import("python")?;
         let cases =
             ["few_files", "loopback", "locks", "closed_peers", "spawns", "silent_client", "in_volume"];
@@ -27,6 +27,8 @@ fn local_connections_and_locks_survive_migration_and_crashes() -> Result<()> {
             cluster.migrate_and_wait(task, &source_and_target(cluster, task)?.1)?;
             wait_for_self_checks(cluster, task)?;
         }
+        cluster.ctl(&["migrate", task, "--wait", "--engine=auto"])?;
+        wait_for_self_checks(cluster, task)?;
         for point in [FaultPoint::SourceFrozen, FaultPoint::TargetRestoring] {
             let (source, target) = source_and_target(cluster, task)?;
             let node = if point.is_on_source() { &source } else { &target };
@@ -45,7 +47,7 @@ fn local_connections_and_locks_survive_migration_and_crashes() -> Result<()> {
 
 #[test]
 fn verification_accepts_common_applications() -> Result<()> {
-    with_cluster("usual", TWO_NODES, |cluster| {
+    with_criu("usual", TWO_NODES, |cluster| {
         cluster.import("python")?;
         let cases = [
             "jailed_listener",
@@ -134,7 +136,7 @@ fn delegated_cgroups_migrate_unless_frozen() -> Result<()> {
 
 #[test]
 fn inotify_watches_in_a_busy_volume_migrate() -> Result<()> {
-    with_cluster("watch", TWO_NODES, |cluster| {
+    with_criu("watch", TWO_NODES, |cluster| {
         cluster.import("python")?;
         let task = &start(cluster, "watch", &["busy_watch"])?;
         for _ in 0..short_or_full(2, 4) {
@@ -146,7 +148,7 @@ fn inotify_watches_in_a_busy_volume_migrate() -> Result<()> {
 
 #[test]
 fn large_shared_memory_is_precopied_and_counts_against_the_limit() -> Result<()> {
-    with_cluster("memfds", TWO_NODES, |cluster| {
+    with_criu("memfds", TWO_NODES, |cluster| {
         cluster.import("python")?;
         let task = &start(cluster, "memfds", &["memfds", "deleted_files"])?;
         for flags in
@@ -172,7 +174,7 @@ fn campaign_huge_pages_are_precopied() -> Result<()> {
     const POOL: &str = "/proc/sys/vm/nr_hugepages";
     let before = std::fs::read_to_string(POOL)?;
     std::fs::write(POOL, (before.trim().parse::<u32>()? + 80).to_string())?;
-    let result = with_cluster("huge", TWO_NODES, |cluster| {
+    let result = with_criu("huge", TWO_NODES, |cluster| {
         cluster.import("python")?;
         let task = &start(cluster, "huge", &["huge_pages"])?;
         for flags in
@@ -247,7 +249,7 @@ fn job_left_behind_by_a_terminal_migrates() -> Result<()> {
 
 #[test]
 fn long_freeze_is_refused_or_aborted() -> Result<()> {
-    with_cluster("long", TWO_NODES, |cluster| {
+    with_criu("long", TWO_NODES, |cluster| {
         cluster.import("python")?;
         let task = &start(cluster, "long", &["zombies", "sleepers"])?;
         let (source, target) = source_and_target(cluster, task)?;
@@ -313,7 +315,7 @@ const BLOCKERS: [(&str, &str); 13] = [
 
 #[test]
 fn blockers_are_reported_before_freeze() -> Result<()> {
-    with_cluster("named", TWO_NODES, |cluster| {
+    with_criu("named", TWO_NODES, |cluster| {
         cluster.import("python")?;
         check_dry_run_reports(cluster, "all", &BLOCKERS)?;
         check_dry_run_reports(
@@ -334,7 +336,7 @@ fn blockers_are_reported_before_freeze() -> Result<()> {
 
 #[test]
 fn state_that_criu_mishandles_aborts_migration() -> Result<()> {
-    with_cluster("kept", TWO_NODES, |cluster| {
+    with_criu("kept", TWO_NODES, |cluster| {
         cluster.import("python")?;
         for (case, expected) in [
             ("named_sender", "datagram"),
@@ -351,6 +353,21 @@ fn state_that_criu_mishandles_aborts_migration() -> Result<()> {
             wait_for_self_checks(cluster, task)?;
         }
         Ok(())
+    })
+}
+
+#[test]
+fn pre_restore_waits_for_vfork_and_refuses_a_modified_vdso() -> Result<()> {
+    with_cluster("pre-vfork", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        let task = &start(cluster, "spawns", &["spawns", "forged_vdso"])?;
+
+        // Only a freeze that has stopped all threads finds the vDSO.
+        let refusal = cluster
+            .wait_for_output(&["migrate", task, "--wait", "--engine=prerestore"], "a modified vDSO")?;
+        let migrations = format!("{:?}", cluster.migrations()?);
+        ensure!(!migrations.contains("didn't stop"), "{refusal}: {migrations}");
+        wait_for_self_checks(cluster, task)
     })
 }
 

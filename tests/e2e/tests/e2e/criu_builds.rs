@@ -2,7 +2,7 @@
 
 use crate::TWO_NODES;
 use anyhow::{Result, ensure};
-use dray_e2e::cluster::{Cluster, repository, with_cluster};
+use dray_e2e::cluster::{Cluster, repository, with_criu};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
 use std::fs::{self, Permissions};
@@ -23,7 +23,7 @@ fn setup_prefers_the_tested_build_and_falls_back() -> Result<()> {
 
 #[test]
 fn agent_uses_an_untested_build_only_after_a_self_test() -> Result<()> {
-    with_cluster("untested-criu", TWO_NODES, |cluster| {
+    with_criu("untested-criu", TWO_NODES, |cluster| {
         // CRIU's jail has only the directory of the program, so the real one must be below it.
         fs::create_dir(cluster.dir().join("other"))?;
         let copied =

@@ -60,12 +60,11 @@ pub(crate) fn resume(cluster: &Cluster) -> Result<()> {
     cluster.ctl(&["exec", TASK, "--", "touch", "/tmp/resume"]).map(drop)
 }
 
-fn migrate_twice(cluster: &Cluster) -> Result<()> {
+fn migrate_with_both_engines(cluster: &Cluster) -> Result<()> {
     wait_for_step(cluster, "migratable")?;
-    for verify in ["state", "contents"] {
-        cluster.ctl(&["migrate", TASK, "--wait", "--verify", verify])?;
+    for (engine, verify) in [("criu", "state"), ("criu", "contents"), ("auto", "state")] {
+        cluster.ctl(&["migrate", TASK, "--wait", "--engine", engine, "--verify", verify])?;
     }
-
     Ok(())
 }
 
@@ -80,7 +79,7 @@ fn expect_blocker(cluster: &Cluster, message: &str) -> Result<()> {
 }
 
 fn expect_rollback(cluster: &Cluster, message: &str) -> Result<()> {
-    let output = cluster.ctl_output(&["migrate", TASK, "--wait"], b"")?;
+    let output = cluster.ctl_output(&["migrate", TASK, "--wait", "--engine=criu"], b"")?;
     let text = String::from_utf8([output.stdout, output.stderr].concat())?;
     ensure!(!output.status.success() && text.contains(message), "{text}");
 
@@ -91,23 +90,23 @@ fn expect_rollback(cluster: &Cluster, message: &str) -> Result<()> {
 fn zombies_keep_their_exit_statuses() -> Result<()> {
     with_script("statuses", include_str!("hidden_state/zombies.py"), |cluster| {
         wait_for_step(cluster, "no terminal")?;
-        cluster.ctl(&["migrate", TASK, "--wait"])?;
+        cluster.ctl(&["migrate", TASK, "--wait", "--engine=criu"])?;
 
         resume(cluster)?;
-        migrate_twice(cluster)
+        migrate_with_both_engines(cluster)
     })
 }
 
 #[test]
 fn multiprocessing_migrates_with_every_start_method() -> Result<()> {
-    with_script("pools", include_str!("hidden_state/pools.py"), migrate_twice)
+    with_script("pools", include_str!("hidden_state/pools.py"), migrate_with_both_engines)
 }
 
 #[test]
 fn aio_requests_complete_or_block() -> Result<()> {
     with_script("aio", include_str!("hidden_state/aio.py"), |cluster| {
         expect_blocker(cluster, "is polling a descriptor through AIO")?;
-        migrate_twice(cluster)
+        migrate_with_both_engines(cluster)
     })
 }
 
@@ -126,7 +125,7 @@ fn no_thread_resumes_inside_another_vdso() -> Result<()> {
         }
 
         resume(cluster)?;
-        migrate_twice(cluster)?;
+        migrate_with_both_engines(cluster)?;
 
         resume(cluster)?;
         wait_for_step(cluster, "in the added vDSO")?;
@@ -138,13 +137,13 @@ fn no_thread_resumes_inside_another_vdso() -> Result<()> {
 fn unix_datagrams_are_never_lost() -> Result<()> {
     with_script("datagrams", include_str!("hidden_state/datagrams.py"), |cluster| {
         expect_blocker(cluster, "has an unread empty datagram")?;
-        migrate_twice(cluster)
+        migrate_with_both_engines(cluster)
     })
 }
 
 #[test]
 fn semaphore_operations_are_undone_at_exit() -> Result<()> {
-    with_script("sem-undo", include_str!("hidden_state/semaphores.py"), migrate_twice)
+    with_script("sem-undo", include_str!("hidden_state/semaphores.py"), migrate_with_both_engines)
 }
 
 #[test]
@@ -156,7 +155,7 @@ fn tmpfiles_can_still_be_linked() -> Result<()> {
         expect_rollback(cluster, "linking the O_TMPFILE was possible")?;
 
         resume(cluster)?;
-        migrate_twice(cluster)
+        migrate_with_both_engines(cluster)
     })
 }
 
@@ -164,14 +163,14 @@ fn tmpfiles_can_still_be_linked() -> Result<()> {
 fn directories_skip_and_repeat_no_entry() -> Result<()> {
     with_script("readdir", include_str!("hidden_state/directories.py"), |cluster| {
         expect_blocker(cluster, "is in the middle of reading")?;
-        migrate_twice(cluster)
+        migrate_with_both_engines(cluster)
     })
 }
 
 #[test]
 fn poll_and_sleep_are_not_interrupted() -> Result<()> {
     with_script("waits", include_str!("hidden_state/waits.py"), |cluster| {
-        migrate_twice(cluster)?;
+        migrate_with_both_engines(cluster)?;
         dray_e2e::side_effects::take_and_delete_checkpoint(cluster, TASK)
     })
 }
@@ -181,7 +180,7 @@ fn watch_stays_on_its_symlink() -> Result<()> {
     with_script("symlink", include_str!("hidden_state/watches.py"), |cluster| {
         crate::side_effects::wait_for_migratable(cluster, TASK, "no")?;
         expect_blocker(cluster, "watch on the dangling symlink /tmp/dir/link")?;
-        migrate_twice(cluster)
+        migrate_with_both_engines(cluster)
     })
 }
 

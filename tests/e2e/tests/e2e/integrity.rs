@@ -7,7 +7,7 @@
 use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
-use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
+use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster, with_criu};
 use dray_e2e::view::Migration;
 use dray_e2e::wait;
 use serde_json::json;
@@ -35,7 +35,7 @@ for number in itertools.count(1):
 
 #[test]
 fn data_loss_is_detected() -> Result<()> {
-    with_cluster("integrity", TWO_NODES, |cluster| {
+    with_criu("integrity", TWO_NODES, |cluster| {
         start(cluster, WRITER_SCRIPT, json!({ "verify": "contents", "downtimeBudget": "5s" }))?;
         let (source, target) = source_and_target(cluster)?;
         for (point, place) in [
@@ -75,7 +75,7 @@ fn data_loss_is_detected() -> Result<()> {
 
 #[test]
 fn mappings_at_different_offsets_survive_migration_and_restore() -> Result<()> {
-    with_cluster("offset", TWO_NODES, |cluster| {
+    with_criu("offset", TWO_NODES, |cluster| {
         start(cluster, include_str!("offset.py"), json!({ "verify": "contents" }))?;
         cluster.migrate_and_wait(TASK, &source_and_target(cluster)?.1)?;
         wait_for_self_checks(cluster, 2)?;

@@ -5,8 +5,7 @@ use crate::{QUORUM, THREE_NODES, TWO_NODES};
 use anyhow::{Context, Result, bail, ensure};
 use dray_e2e::client::CounterClient;
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint, Partition};
-use dray_e2e::cluster::{Cluster, with_cluster};
-use dray_e2e::criu_log::gaps;
+use dray_e2e::cluster::{Cluster, with_cluster, with_criu};
 use dray_e2e::manifest::{COUNTER_SCRIPT, redis, redis_example, shell};
 use dray_e2e::view::{Migration, Task};
 use dray_e2e::wait;
@@ -87,7 +86,7 @@ pub(crate) fn expect_phase(migration: &Migration, phase: &str) -> Result<()> {
 
 #[test]
 fn verbose_criu_logs_are_opt_in() -> Result<()> {
-    with_cluster("criu-logs", THREE_NODES, |cluster| {
+    with_criu("criu-logs", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "20s"))?;
         let logs = cluster.criu_logs();
         cluster.migrate_and_wait("redis-0", &scene.target)?;
@@ -97,7 +96,11 @@ fn verbose_criu_logs_are_opt_in() -> Result<()> {
         for (epochs, file) in [(1, "dump.log"), (2, "restore.log")] {
             let path = logs.join(format!("redis-0@{}", scene.before.epoch + epochs)).join(file);
             let log = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-            ensure!(gaps(&log).len() > 100, "too few timestamps in {}: {log}", path.display());
+            ensure!(
+                log.lines().filter(|line| line.starts_with('(')).count() > 100,
+                "too few timestamps in {}: {log}",
+                path.display()
+            );
         }
         scene.finish()
     })
@@ -344,7 +347,7 @@ const FORKING_SCRIPT: &str = "x=$(head -c 8388608 /dev/zero | tr '\\0' x); \
 
 #[test]
 fn cow_memory_over_limit_blocks_migration() -> Result<()> {
-    with_cluster("unshared", TWO_NODES, |cluster| {
+    with_criu("unshared", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&shell("forks", 1, FORKING_SCRIPT))?;
         let before = cluster.wait_running("forks-0")?;

@@ -71,7 +71,7 @@ fn migrate_with_crash(cluster: &Cluster, task: &str, point: FaultPoint) -> Resul
     let (source, target) = source_and_target(cluster, task)?;
     let node = if point.is_on_source() { &source } else { &target };
     let failpoint = cluster.failpoint(node, point, FaultAction::Pause)?;
-    let migration = cluster.migrate(task, &target)?;
+    let migration = cluster.migrate_with(task, &target, &["--engine=criu"])?;
     failpoint.wait_reached()?;
     let on_source = cluster.processes_of(task)?.into_iter().filter(|((node, _), _)| *node == source);
     ensure!(on_source.flat_map(|(_, pids)| pids).all(process::is_frozen), "a container isn't frozen");

@@ -57,6 +57,22 @@ fn ids_may_be_reused_before_the_freeze() -> Result<()> {
 }
 
 #[test]
+fn vfork_child_hides_no_writes_of_its_parent() -> Result<()> {
+    with_script("pre-spawn", include_str!("pre_restore/vfork.py"), |cluster| {
+        wait_for_step(cluster, "spawning")?;
+        let home = cluster.task(TASK)?.node;
+        let pause = cluster.failpoint(&home, FaultPoint::SourceConverged, FaultAction::Pause)?;
+        let name = cluster.migrate_with(TASK, &other_node(cluster, &home)?, &PRE_RESTORE)?;
+        pause.wait_reached()?;
+
+        resume(cluster)?;
+        wait_for_step(cluster, "spawned")?;
+        drop(pause);
+        expect_phase(&cluster.wait_for_migration(&name)?, "cleaned")
+    })
+}
+
+#[test]
 fn page_stream_may_end_at_any_time() -> Result<()> {
     const SCRIPT: &str = "data = os.urandom(32 << 20); pause('migratable')\n";
 
@@ -227,6 +243,30 @@ fn criu_takes_over_at_any_point() -> Result<()> {
 }
 
 #[test]
+fn state_that_a_copy_would_lack_is_refused() -> Result<()> {
+    let more = r#""user":"0","ulimits":{"nofile":256},"tmpfs":[{"mountPath":"/app/cache"}]"#;
+    let manifest = script_manifest(include_str!("pre_restore/refused.py")).replace(r#""user":"0""#, more);
+
+    with_manifest("pre-refused", &manifest, |cluster| {
+        for reason in ["Unix connection", "relative.sock", "mc_list", "limit of open files", "moved away"] {
+            wait_for_step(cluster, reason)?;
+            let plan = dry_run(cluster, "auto")?;
+            ensure!(plan.contains(reason), "{plan}");
+            resume(cluster)?;
+        }
+
+        // The next migration remembers what only a freeze finds, whatever happens in between.
+        wait_for_step(cluster, "exited client")?;
+        let refusal = cluster.ctl_refused(&["migrate", TASK, "--wait", "--engine=prerestore"], b"")?;
+        ensure!(refusal.contains("Unix connection"), "{refusal}");
+        dray_e2e::side_effects::take_and_delete_checkpoint(cluster, TASK)?;
+
+        let away = other_node(cluster, &cluster.task(TASK)?.node)?;
+        expect_criu(cluster, &cluster.migrate_with(TASK, &away, &AUTO)?, "aborted")
+    })
+}
+
+#[test]
 fn criu_takes_over_if_threads_could_not_be_stopped() -> Result<()> {
     /// Holds a process with `PTRACE_SEIZE` until the end of its input.
     const TRACER: &str = "syscall(101, 0x4206, $ARGV[0] + 0, 0, 0); <STDIN>";
@@ -256,7 +296,7 @@ fn groups_are_pre_restored_and_checkpoints_are_not() -> Result<()> {
     with_cluster("pre-policy", TWO_NODES, |cluster| {
         cluster.import("redis")?;
         cluster.ctl(&["cordon", "node-2"])?;
-        cluster.apply(&redis(2, "20s, engine: auto"))?;
+        cluster.apply(&redis(2, "20s"))?;
         cluster.wait_running("redis-0")?;
         cluster.wait_running("redis-1")?;
         cluster.ctl(&["uncordon", "node-2"])?;
@@ -269,6 +309,28 @@ fn groups_are_pre_restored_and_checkpoints_are_not() -> Result<()> {
         cluster.ctl(&["checkpoint", "create", "redis-0", "--name", "saved"])?;
         cluster.ctl(&["checkpoint", "restore", "saved", "--wait"])?;
         cluster.wait_for_output(&["exec", "redis-0", "--", "redis-cli", "get", "key"], "kept").map(drop)
+    })
+}
+
+#[test]
+fn frozen_group_does_not_wait_for_a_fallback() -> Result<()> {
+    /// Only the freeze finds an unread datagram.
+    const SCRIPT: &str =
+        "pair = socket.socketpair(type=socket.SOCK_DGRAM); pair[0].send(b'x'); pause('ready')\n";
+    let manifest = script_manifest(SCRIPT).replace("type: service", "replicas: 2");
+
+    with_cluster("pre-group", TWO_NODES, |cluster| {
+        cluster.import("python")?;
+        cluster.ctl(&["cordon", "node-2"])?;
+        cluster.apply(&manifest)?;
+        wait_for_step(cluster, "ready")?;
+        cluster.wait_for_output(&["logs", "subject-1"], "ready")?;
+        cluster.ctl(&["uncordon", "node-2"])?;
+
+        let migrate = ["migrate", TASK, "subject-1", "--group", "--wait", "--engine=auto"];
+        let refusal = cluster.ctl_refused(&migrate, b"")?;
+        ensure!(refusal.contains("the frozen group can't wait"), "{refusal}");
+        cluster.wait_for_output(&migrate, "migrated to").map(drop)
     })
 }
 

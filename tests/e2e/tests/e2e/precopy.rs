@@ -5,7 +5,7 @@ use crate::{QUORUM, THREE_NODES};
 use anyhow::{Context, Result, bail, ensure};
 use dray_e2e::client::CounterClient;
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint, Partition};
-use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::cluster::{Cluster, with_cluster, with_criu};
 use dray_e2e::load::LoadClient;
 use dray_e2e::manifest::load;
 use dray_e2e::view::{Migration, Task};
@@ -128,7 +128,7 @@ fn precopy_leaves_little_for_the_freeze() -> Result<()> {
 
 #[test]
 fn memory_uses_parallel_streams() -> Result<()> {
-    with_cluster("connections", THREE_NODES, |cluster| {
+    with_criu("connections", THREE_NODES, |cluster| {
         for node in cluster.node_names() {
             cluster.configure(&node, "[migration]\nconnections = 3\n")?;
         }
@@ -199,7 +199,7 @@ fn agent_killed_during_precopy() -> Result<()> {
 
 #[test]
 fn source_agent_killed_after_dump() -> Result<()> {
-    with_cluster("killed-frozen", THREE_NODES, |cluster| {
+    with_criu("killed-frozen", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
         let migration =
             agent_killed_at(cluster, &mut scene, MigrationSide::Source, FaultPoint::SourceFrozen)?;
@@ -212,7 +212,7 @@ fn source_agent_killed_after_dump() -> Result<()> {
 
 #[test]
 fn target_agent_killed_after_restore() -> Result<()> {
-    with_cluster("killed-restored", THREE_NODES, |cluster| {
+    with_criu("killed-restored", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
         let migration =
             agent_killed_at(cluster, &mut scene, MigrationSide::Target, FaultPoint::TargetRestored)?;
@@ -226,7 +226,7 @@ fn target_agent_killed_after_restore() -> Result<()> {
 
 #[test]
 fn target_agent_killed_while_filling_memory() -> Result<()> {
-    with_cluster("killed-filling", THREE_NODES, |cluster| {
+    with_criu("killed-filling", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &BUSY_LOAD, MIGRATION_POLICY)?;
         let migration =
             agent_killed_at(cluster, &mut scene, MigrationSide::Target, FaultPoint::TargetFilling)?;
@@ -279,7 +279,7 @@ fn network_partition_during_precopy() -> Result<()> {
 
 #[test]
 fn failed_step_rolls_back() -> Result<()> {
-    with_cluster("copying-fails", THREE_NODES, |cluster| {
+    with_criu("copying-fails", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
         for (side, point) in [
             (MigrationSide::Source, FaultPoint::SourcePreCopy),

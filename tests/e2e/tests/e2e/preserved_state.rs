@@ -2,7 +2,7 @@
 
 use crate::THREE_NODES;
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::cluster::{Cluster, with_cluster, with_criu};
 use dray_e2e::load::{BACKLOG_PORT, LoadClient, TCP_ECHO_PORT, UDP_ECHO_PORT};
 use dray_e2e::manifest::{load, shell};
 use dray_e2e::{short_or_full, wait};
@@ -234,7 +234,7 @@ fn other_node(cluster: &Cluster, task: &str, avoid: &str) -> Result<String> {
 /// not the host's files. CRIU must not open the FIFO.
 #[test]
 fn chrooted_task_migrates_and_stays_chrooted() -> Result<()> {
-    with_cluster("changed-root", THREE_NODES, |cluster| {
+    with_criu("changed-root", THREE_NODES, |cluster| {
         cluster.import("busybox")?;
         let script = "mkdir -p /jail/dev /jail/proc/1 && mkfifo /jail/proc/1/cgroup && cp /bin/busybox /jail && ln -s /etc /jail/dev/shm && echo own >/dev/shm/own && \
             exec chroot /jail /busybox sh -c 'while /busybox sleep 0.1; do echo /*; done'";

@@ -6,7 +6,7 @@ use crate::migration::{RedisFixture, expect_phase};
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::disks::FullDisk;
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
-use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::cluster::{Cluster, with_cluster, with_criu};
 use dray_e2e::manifest::redis;
 use dray_e2e::process::{self, StoppedProcess};
 use dray_e2e::view::Migration;
@@ -61,7 +61,7 @@ fn source_agent_killed_while_thawing() -> Result<()> {
 
 #[test]
 fn failed_step_after_commit_is_retried() -> Result<()> {
-    with_cluster("committed-fails", THREE_NODES, |cluster| {
+    with_criu("committed-fails", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "20s"))?;
         let (mut from, mut to) = (&scene.source, &scene.target);
         for (is_target, point) in [
@@ -154,7 +154,7 @@ fn migrate_with_hung_criu(cluster: &Cluster, scene: &RedisFixture) -> Result<(St
 
 #[test]
 fn cancel_with_hung_criu_thaws_once_criu_resumes() -> Result<()> {
-    with_cluster("stuck", THREE_NODES, |cluster| {
+    with_criu("stuck", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "60s"))?;
         let (name, stopped) = migrate_with_hung_criu(cluster, &scene)?;
         wait::until_ok("the migration to reach the frozen phase", WAIT_TIMEOUT, || {
@@ -176,7 +176,7 @@ fn cancel_with_hung_criu_thaws_once_criu_resumes() -> Result<()> {
 
 #[test]
 fn restarted_agent_waits_for_orphaned_criu() -> Result<()> {
-    with_cluster("orphaned", THREE_NODES, |cluster| {
+    with_criu("orphaned", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "60s"))?;
         let (name, stopped) = migrate_with_hung_criu(cluster, &scene)?;
         cluster.kill(&scene.source)?;
@@ -200,7 +200,7 @@ fn restarted_agent_waits_for_orphaned_criu() -> Result<()> {
 
 #[test]
 fn criu_killed_during_restore_aborts_migration() -> Result<()> {
-    with_cluster("restore-killed", THREE_NODES, |cluster| {
+    with_criu("restore-killed", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "60s"))?;
         for point in [FaultPoint::TargetJoining, FaultPoint::TargetRestored] {
             let held = cluster.failpoint(&scene.target, point, FaultAction::Pause)?;
@@ -223,7 +223,7 @@ fn criu_killed_during_restore_aborts_migration() -> Result<()> {
 /// committed to a target that no longer had the task.
 #[test]
 fn unreported_criu_exit_aborts_migration() -> Result<()> {
-    with_cluster("restore-killed-unsaid", THREE_NODES, |cluster| {
+    with_criu("restore-killed-unsaid", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "60s"))?;
         let held = cluster.failpoint(&scene.target, FaultPoint::TargetRestored, FaultAction::Pause)?;
         let name = cluster.migrate("redis-0", &scene.target)?;
@@ -247,7 +247,7 @@ fn unreported_criu_exit_aborts_migration() -> Result<()> {
 /// agent or a restarted one.
 #[test]
 fn task_survives_full_run_directory() -> Result<()> {
-    with_cluster("full-run-dir", THREE_NODES, |cluster| {
+    with_criu("full-run-dir", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "60s"))?;
         for is_killed in [false, true] {
             let held = cluster.failpoint(&scene.source, FaultPoint::SourceDumping, FaultAction::Pause)?;
@@ -279,7 +279,7 @@ fn task_survives_full_run_directory() -> Result<()> {
 /// finds the task neither held nor running.
 #[test]
 fn restarted_agent_waits_for_resuming_task() -> Result<()> {
-    with_cluster("about-to-run", THREE_NODES, |cluster| {
+    with_criu("about-to-run", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "60s"))?;
         let held = cluster.failpoint(&scene.target, FaultPoint::TargetResuming, FaultAction::Pause)?;
         let name = cluster.migrate("redis-0", &scene.target)?;

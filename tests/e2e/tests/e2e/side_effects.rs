@@ -4,7 +4,7 @@
 use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
-use dray_e2e::cluster::{Cluster, with_cluster, with_limits};
+use dray_e2e::cluster::{Cluster, with_cluster, with_criu, with_limits};
 use dray_e2e::manifest::shell;
 use dray_e2e::side_effects::{Footprint, cancel_after_dump, take_and_delete_checkpoint};
 use dray_e2e::{process, wait};
@@ -26,7 +26,7 @@ fn forked_workers_stay_as_they_were() -> Result<()> {
         cluster.ctl(&["migrate", task, "--dry-run"])?;
         before.check_unchanged(cluster, task).context("dry run")?;
 
-        for flags in [["--verify", "contents"], ["--mode", "stopcopy"]] {
+        for flags in [["--verify", "contents"], ["--mode", "stopcopy"], ["--engine", "prerestore"]] {
             cancel_after_dump(cluster, task, target, &flags)?;
             before.check_unchanged(cluster, task).with_context(|| format!("{flags:?}"))?;
         }
@@ -69,7 +69,7 @@ fn task_at_its_memory_limit_survives_dump_and_restore() -> Result<()> {
 
 #[test]
 fn cpu_limit_is_lifted_only_while_a_task_is_frozen() -> Result<()> {
-    with_cluster("cpu-limit", TWO_NODES, |cluster| {
+    with_criu("cpu-limit", TWO_NODES, |cluster| {
         let task = "slow-0";
         cluster.import("busybox")?;
         cluster.apply(&shell("slow", 1, "exec sleep 9999").replace("limits: {", "limits: { cpu: 100m,"))?;
@@ -231,7 +231,7 @@ fn manifest(function: &str, limit: Option<&str>) -> String {
         "resources": {"requests": {"memory": "8Mi"}, "limits": {"memory": limit}},
     });
     let spec = json!({
-        "migration": {"downtimeBudget": "5s", "allowFileRenumbering": true},
+        "migration": {"engine": "criu", "downtimeBudget": "5s", "allowFileRenumbering": true},
         "template": {"terminationGracePeriod": "0s", "restart": {"mode": "never"}, "containers": [container]},
     });
     let metadata = json!({"name": function.replace('_', "-")});

@@ -5,7 +5,7 @@ use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
 use container_checkpoint::verify::Row;
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
-use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::cluster::{Cluster, with_cluster, with_criu};
 use dray_e2e::{manifest, wait};
 use std::fs;
 use std::time::Duration;
@@ -55,7 +55,7 @@ fn corruptions_for(row: Row) -> Vec<ImageCorruption> {
 
 #[test]
 fn any_state_difference_rolls_back_migration() -> Result<()> {
-    with_cluster("verified", TWO_NODES, |cluster| {
+    with_criu("verified", TWO_NODES, |cluster| {
         cluster.import("python")?;
         cluster.apply(&manifest::python("subject", include_str!("verified.py")))?;
         let home = cluster.wait_running(TASK)?.node;
@@ -204,7 +204,7 @@ while True:
 
 #[test]
 fn rseq_cannot_hijack_injected_syscalls() -> Result<()> {
-    with_cluster("rseq", TWO_NODES, |cluster| {
+    with_criu("rseq", TWO_NODES, |cluster| {
         cluster.import("python")?;
         cluster.apply(&manifest::python("subject", include_str!("rseq.py")))?;
         wait::until("the script's rseq attempt", WAIT_TIMEOUT, || {

@@ -1,7 +1,6 @@
 //! Benchmarks migration downtime by memory size, dirty rate and link speed.
 
 mod case;
-mod criu;
 mod fixture;
 mod memory;
 mod samples;
@@ -59,12 +58,7 @@ pub(crate) fn measure(plan: &BenchPlan, engines: &EngineBaselines, report: &mut 
             let mut scene = MigrationFixture::start(cluster, case)?;
             moves = MigrationSamples::measure(&mut scene, plan.runs, case.budget(plan.budget))?;
             add_metrics(case, &moves, &by_hand, engines, report);
-            print_diagnostics(
-                &exceeded_thresholds(case, &moves, report),
-                &moves,
-                smallest.as_ref(),
-                &mut scene,
-            )?;
+            print_diagnostics(&exceeded_thresholds(case, &moves, report), &moves, smallest.as_ref());
             scene.finish()?;
             drop(shaped);
             Ok(())
@@ -128,12 +122,7 @@ fn exceeded_thresholds(
 }
 
 /// Prints the exceeded thresholds, with a breakdown of time or memory usage.
-fn print_diagnostics(
-    missed: &[Threshold],
-    moves: &MigrationSamples,
-    smallest: Option<&StepDurations>,
-    scene: &mut MigrationFixture<'_>,
-) -> Result<()> {
+fn print_diagnostics(missed: &[Threshold], moves: &MigrationSamples, smallest: Option<&StepDurations>) {
     for bar in missed {
         println!("FAILED: {} exceeds its threshold of {}.", bar.metric, bar.max);
     }
@@ -150,8 +139,4 @@ fn print_diagnostics(
     if wants(Breakdown::Steps) {
         println!("Median step durations:\n{}", moves.steps.render());
     }
-    if wants(Breakdown::Steps) || wants(Breakdown::StepsVsSmallest) {
-        println!("{}", criu::profile_migration(scene)?);
-    }
-    Ok(())
 }

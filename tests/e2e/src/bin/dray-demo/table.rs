@@ -8,7 +8,7 @@ const PHASES: [&str; 6] = ["reserved", "prepared", "frozen", "committed", "resum
 
 /// The steps that account for most of the freeze time, as (row label, step name).
 const STEPS: [(&str, &str); 3] = [
-    ("  dump processes", "dump"),
+    ("  describe processes", "describe"),
     ("  transfer state", "transfer"),
     ("  restore processes", "restore processes"),
 ];

@@ -30,7 +30,7 @@ struct Arguments {
     #[arg(long, default_value_t = 1)]
     first: u64,
     /// Engine of the migrations
-    #[arg(long, default_value = "criu", value_parser = ["auto", "criu", "prerestore"])]
+    #[arg(long, default_value = "auto", value_parser = ["auto", "criu", "prerestore"])]
     engine: String,
     /// Directory for the totals and the logs of failed migrations
     #[arg(long, value_name = "DIR")]

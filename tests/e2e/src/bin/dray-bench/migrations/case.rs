@@ -33,9 +33,9 @@ pub(crate) struct Threshold {
 /// The diagnostic output that explains an exceeded threshold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Breakdown {
-    /// Step durations on source and target, plus an analysis of CRIU's logs.
+    /// Step durations on source and target.
     Steps,
-    /// Step durations compared with the 16 MiB case, plus an analysis of CRIU's logs.
+    /// Step durations compared with the 16 MiB case.
     StepsVsSmallest,
     /// Downtime and freeze time of individual migrations.
     DowntimeVsFreeze,
