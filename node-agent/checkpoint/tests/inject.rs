@@ -1,4 +1,4 @@
-//! Syscall injection into real processes. Needs root, `bash` and `unshare`.
+//! Syscall injection into real processes. Needs root, `bash`, `python3` and `unshare`.
 #![expect(unreachable_pub, reason = "the modules are shared by several test binaries")]
 
 mod heap;
@@ -448,4 +448,30 @@ fn assert_tampering_rejected(instructions: &[u8]) {
     });
     assert!(matches!(called, Err(InjectError::NoInstruction { .. })), "{called:?}");
     program.expect_line("received 2000");
+}
+
+#[test]
+fn vfork_child_may_call_exec_before_it_stops() {
+    const SPAWN: &str = "import os; os.mkfifo('fifo'); \
+        os.posix_spawn('/bin/cat', ['cat'], {}, file_actions=[(os.POSIX_SPAWN_OPEN, 0, 'fifo', 0, 0)]); \
+        exit(os.wait()[1])";
+    let dir = tempfile::tempdir().unwrap();
+    let mut parent = Command::new("/usr/bin/python3").args(["-c", SPAWN]).current_dir(&dir).spawn().unwrap();
+    let wait_for = |path: String, text: &str| {
+        let mut reads = (0..3000).map(|_| {
+            thread::sleep(Duration::from_millis(10));
+            fs::read_to_string(&path).unwrap()
+        });
+        reads.find(|found| found.contains(text)).expect(&path)
+    };
+    let child = wait_for(format!("/proc/{0}/task/{0}/children", parent.id()), " ").trim().parse().unwrap();
+
+    let mut session = InjectionSession::open(child).unwrap();
+    let input = File::create(dir.path().join("fifo")).unwrap();
+    wait_for(format!("/proc/{child}/comm"), "cat");
+    session.stop(Duration::from_secs(30), || Ok(())).unwrap();
+    let _refused = session.prepare().and_then(|()| inject_getpid(&mut session));
+
+    drop((session, input));
+    assert!(parent.wait().unwrap().success());
 }
