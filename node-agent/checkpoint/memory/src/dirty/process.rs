@@ -8,6 +8,7 @@ use std::io::{self, Read};
 use procfs::FromRead as _;
 use procfs::process::Stat;
 
+use checkpoint_process::kernel::KernelThread;
 use checkpoint_process::sys::process::compare_memory;
 
 /// Identifies a process across PID reuse and `exec`.
@@ -73,6 +74,13 @@ pub fn sharing_address_space(pids: &[i32]) -> BTreeSet<i32> {
     sharing
 }
 
+/// Whether only a stopped process's own threads use its address space. A reader of `/proc` may count too.
+pub(super) fn is_alone_in_memory(pid: i32) -> io::Result<bool> {
+    let task = KernelThread::get(pid)?.read()?;
+    let users: u32 = task.follow("mm", "mm_struct")?.get("mm_users")?;
+    Ok(users <= task.follow("signal", "signal_struct")?.get("nr_threads")?)
+}
+
 /// Binary-searches `ordered` for the address space of `pid`, like `slice::binary_search`. Returns `None` if a
 /// comparison fails.
 fn search(ordered: &[i32], pid: i32) -> Option<Result<usize, usize>> {
@@ -120,5 +128,31 @@ mod tests {
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!((is_alone, found), (true, BTreeSet::from([me])));
+    }
+
+    #[test]
+    fn child_with_clone_vm_is_noticed() {
+        use std::process::{Command, Stdio};
+
+        const SCRIPT: &str = "
+import ctypes, os, sys, threading
+libc, stack = ctypes.CDLL(None), ctypes.create_string_buffer(1 << 16)
+threading.Thread(target=libc.pause, daemon=True).start()
+child = libc.clone(libc.pause, ctypes.byref(stack, 1 << 15), int(sys.argv[1]), None)
+os.write(1, b'x'), os.read(0, 1), os.kill(child, 9), os.wait()";
+
+        for (flags, is_alone) in [(0, true), (libc::CLONE_VM, false)] {
+            let mut python = Command::new("/usr/bin/python3")
+                .args(["-c", SCRIPT, &(flags | libc::SIGCHLD).to_string()])
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()
+                .unwrap();
+            python.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+
+            let found = (0..100).any(|_| is_alone_in_memory(python.id().cast_signed()).unwrap());
+            python.wait().unwrap();
+            assert_eq!(found, is_alone);
+        }
     }
 }

@@ -7,7 +7,7 @@ use super::direct::RecentlyDirty;
 use super::frames::PageFrames;
 use super::page_checksums::PageChecksums;
 use super::pagemap::{Pagemap, ScannedPages};
-use super::process::ProcessIdentity;
+use super::process::{ProcessIdentity, is_alone_in_memory};
 use super::read::PageBatch;
 use super::{DirtyTracking, entries, maps};
 use checkpoint_process::bounded;
@@ -120,8 +120,13 @@ impl TrackedProcess {
             return self.read_soft_dirty(pid, mappings);
         }
         let stopped = with_threads_stopped(pid, || {
+            // Another process in the same memory could still write.
+            let is_still = is_alone_in_memory(pid).unwrap_or(false);
             let found = self.read_soft_dirty(pid, mappings)?;
-            entries::clear(pid).map(|()| found)
+            if is_still {
+                entries::clear(pid)?;
+            }
+            Ok(found)
         });
         stopped.unwrap_or_else(|_| self.read_soft_dirty(pid, mappings))
     }
@@ -189,7 +194,8 @@ impl TrackedProcess {
                 match cause.raw_os_error() {
                     // The mapping's type is unsupported, or it is registered with another userfaultfd.
                     Some(libc::EINVAL | libc::EBUSY) => self.unregistrable.insert(span),
-                    Some(libc::ESRCH) => self.protection = None,
+                    // The address space has gone, in an exec that has left the process its identity.
+                    Some(libc::ESRCH | libc::ENOMEM) => self.protection = None,
                     _ => {}
                 }
                 false
