@@ -255,6 +255,11 @@ fn state_that_a_copy_would_lack_is_refused() -> Result<()> {
             resume(cluster)?;
         }
 
+        wait_for_step(cluster, "exited listener")?;
+        let refusal = cluster.ctl_refused(&["migrate", TASK, "--wait", "--engine=prerestore"], b"")?;
+        ensure!(refusal.contains("Unix connection"), "{refusal}");
+        resume(cluster)?;
+
         // The next migration remembers what only a freeze finds, whatever happens in between.
         wait_for_step(cluster, "exited client")?;
         let refusal = cluster.ctl_refused(&["migrate", TASK, "--wait", "--engine=prerestore"], b"")?;

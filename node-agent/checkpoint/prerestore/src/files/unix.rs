@@ -61,8 +61,7 @@ struct Link {
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Actor {
-    /// `None` if the process has exited.
-    process: Option<Id>,
+    process: Id,
     identity: Identity,
 }
 
@@ -234,9 +233,6 @@ impl<'a> End<'a> {
             _ => return Err(Unsupported::UnixConnection.into()),
         };
 
-        // Another process would have to connect, and the server would take it for its client.
-        require(server.link.maker.process.is_some(), Unsupported::UnixConnection)?;
-
         let listener = files.iter().position(|file| matches!(&file.object, Object::Unix(socket) if socket.listens_at(address, &client.link.maker)));
         Ok(Origin::Accepted {
             listener: listener.ok_or(Unsupported::UnixConnection)?,
@@ -299,6 +295,7 @@ impl<'a> End<'a> {
 }
 
 impl Actor {
+    /// Fails if the process has exited, since `SO_PEERCRED` would name whichever took its place.
     fn read(socket: &RawSocket, fd: &OwnedFd, raw: &RawFile<'_>) -> Result<Self> {
         const PEER_CREDENTIALS: (i32, i32) = (libc::SOL_SOCKET, libc::SO_PEERCRED);
 
@@ -311,20 +308,23 @@ impl Actor {
             let mut stored = [[0; 4]; 3];
             sys::get(fd.as_fd(), PEER_CREDENTIALS, stored.as_flattened_mut())?;
             let [id, user, group] = stored.map(u32::from_ne_bytes);
-            let process = raw.survey.container.0.get(&id).map(|process| process.id);
+            let process = raw.survey.container.0.get(&id).ok_or(Unsupported::UnixConnection)?.id;
             return Ok(Self { process, identity: Identity::new(user, group) });
         }
 
         Ok(Self {
-            process: raw.survey.container.by_pid(i32::from_ne_bytes(pid)).map(|process| process.id),
+            process: raw
+                .survey
+                .container
+                .by_pid(i32::from_ne_bytes(pid))
+                .ok_or(Unsupported::UnixConnection)?
+                .id,
             identity: Identity::read(&socket.sock.follow("sk_peer_cred", "cred")?, raw.survey.spec)?,
         })
     }
 
     fn visit(&self, script: &mut Script) {
-        if let Some(process) = self.process {
-            script.switch_to(process);
-        }
+        script.switch_to(self.process);
     }
 }
 

@@ -24,6 +24,14 @@ pause('moved away')
 os.removedirs('/app/cache')
 os.rename('/old', '/app')
 
+with socket.socket(AF_UNIX) as inherited:
+    inherited.bind('/tmp/inherited')
+    if os.fork() == 0:
+        inherited.listen()
+        os._exit(0)
+    os.wait()
+    pause('exited listener')
+
 listener = socket.create_server('/tmp/server', family=AF_UNIX)
 client = socket.socket(AF_UNIX)
 if os.fork() == 0:
