@@ -6,14 +6,16 @@ mod pre_restore;
 mod steps;
 
 use std::convert::Infallible;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use agent_core::InstanceEvent;
 use anyhow::anyhow;
 use dray_model::ids::InstanceId;
-use tokio::sync::oneshot;
-use tokio::time::sleep;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 
+use self::steps::Stage;
 use super::MigrationSource;
 use super::engine::Engine;
 use crate::instance::{dump_dir, remove_dump};
@@ -22,8 +24,9 @@ pub(super) use steps::{CompletedDump, Freeze, FreezeAttempt, FreezeFailure, Rema
 /// How long a CRIU dump may take before the freeze is reported to the leader, which then starts its deadline for frozen
 /// tasks. A shorter freeze is reported after the dump, because reporting takes time.
 const FREEZE_REPORT_DELAY: Duration = Duration::from_millis(500);
-/// The delay for a freeze with a limit. An attempt that thaws for a pending handshake must not start the leader's clock.
+/// The delay for a freeze with a limit.
 const LIMITED_FREEZE_REPORT_DELAY: Duration = Duration::from_millis(30);
+const UNREPORTED_CHECKS_MAX: Duration = Duration::from_secs(3);
 /// Interval between warnings that CRIU still holds a container whose dump was canceled.
 const STUCK_DUMP_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -36,16 +39,16 @@ pub(super) async fn freeze_and_dump(
     let attempt = freeze.attempt.clone();
     let id = freeze.candidate.member.instance.clone();
 
-    let (on_frozen, froze) = oneshot::channel();
+    let (progress, stage) = watch::channel(Stage::Running);
     let worker = tokio::task::spawn_blocking(move || match remaining.engine {
-        Engine::Criu(engine) => freeze.run(engine, remaining.trees, on_frozen),
-        Engine::PreRestore(engine) => freeze.run(engine, remaining.trees, on_frozen),
+        Engine::Criu(engine) => freeze.run(engine, remaining.trees, &progress),
+        Engine::PreRestore(engine) => freeze.run(engine, remaining.trees, &progress),
     });
     let joined = tokio::select! {
         biased;
         joined = worker => joined,
         // This arm only reports on the freeze and never completes.
-        never = report_slow_freeze(froze, &attempt, &source, &id) => match never {},
+        never = report_slow_freeze(stage, &attempt, &source, &id) => match never {},
     };
 
     let failure = match joined {
@@ -66,14 +69,14 @@ pub(super) async fn freeze_and_dump(
 /// After the dump is canceled, stops CRIU, and logs periodic warnings while it is stuck. CRIU is never killed, because
 /// it holds the task's processes. Without its directory it fails to create its next image, and then releases them.
 async fn report_slow_freeze(
-    froze: oneshot::Receiver<()>,
+    mut stage: watch::Receiver<Stage>,
     attempt: &FreezeAttempt,
     source: &MigrationSource,
     id: &InstanceId,
 ) -> Infallible {
-    if froze.await.is_ok() {
-        let delay = if attempt.is_limited { LIMITED_FREEZE_REPORT_DELAY } else { FREEZE_REPORT_DELAY };
-        attempt.cancel.run_until_cancelled(sleep(delay)).await;
+    if stage.wait_for(|stage| *stage != Stage::Running).await.is_ok() {
+        attempt.cancel.run_until_cancelled(until_report(stage, attempt.max_downtime)).await;
+        attempt.is_reported.store(true, Ordering::Relaxed);
         source.node.send_event(id, InstanceEvent::Froze).await;
     }
     attempt.cancel.cancelled().await;
@@ -88,4 +91,17 @@ async fn report_slow_freeze(
         let waited = started.elapsed().as_secs();
         tracing::warn!(instance = %id, "CRIU still holds the container {waited} s after the dump was canceled");
     }
+}
+
+/// A report can't be taken back, so it waits for the checks, after which the task may run on. They
+/// get a tenth of a limit.
+async fn until_report(mut stage: watch::Receiver<Stage>, max_downtime: Option<Duration>) {
+    let delay = sleep(max_downtime.map_or(FREEZE_REPORT_DELAY, |_| LIMITED_FREEZE_REPORT_DELAY));
+    let checked = async {
+        if stage.wait_for(|stage| *stage == Stage::Checked).await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    };
+    let _is_overdue = timeout(max_downtime.map_or(UNREPORTED_CHECKS_MAX, |limit| limit / 10), checked).await;
+    delay.await;
 }

@@ -43,6 +43,8 @@ use dray_model::migration::{FreezeTrigger, MigrationParams, MigrationStats};
 use dray_model::spec::{MigrationEngine, MigrationMode, OnTimeout};
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 use tokio_util::sync::CancellationToken;
@@ -421,6 +423,7 @@ impl OutgoingTransfer<'_> {
         let (source, ip) = (self.source, self.request.ip);
         let mut tries = 0;
         let mut unsupported = 0;
+        let is_reported = Arc::new(AtomicBool::new(false));
         loop {
             let settle = if tries == 0 { Duration::ZERO } else { CONNECTION_SETTLE_TIME };
             let attempt = FreezeAttempt {
@@ -430,7 +433,8 @@ impl OutgoingTransfer<'_> {
                 wait_for_closed_sockets: self.waits_for_closed_sockets(),
                 needs_inspection: !remaining.engine.is_pre_restore()
                     || !waits_for_blockers(self.request.migration.as_ref()),
-                is_limited: self.request.params.max_downtime_ms.is_some(),
+                max_downtime: self.request.params.max_downtime_ms.map(Duration::from_millis),
+                is_reported: is_reported.clone(),
                 cancel: self.cancel.clone(),
             };
             let freeze = Freeze {
@@ -466,7 +470,8 @@ impl OutgoingTransfer<'_> {
 
             unsupported += u32::from(cause.is::<checkpoint_prerestore::Error>());
             if unsupported == PRE_RESTORE_ATTEMPTS {
-                self.fall_back_from_freeze(&mut kept.engine, &cause).map_err(failed_while_running)?;
+                self.fall_back_from_freeze(&mut kept.engine, &cause, is_reported.load(Ordering::Relaxed))
+                    .map_err(failed_while_running)?;
                 return Ok(FreezeOutcome::Postponed(kept));
             }
             if tries == MAX_FREEZE_RETRIES || self.cancel.is_cancelled() {
@@ -486,13 +491,22 @@ impl OutgoingTransfer<'_> {
     }
 
     /// CRIU has to copy all memory again. If time is too short for that, the next migration starts with CRIU.
-    fn fall_back_from_freeze(&self, engine: &mut Engine, cause: &anyhow::Error) -> Result<()> {
+    fn fall_back_from_freeze(
+        &self,
+        engine: &mut Engine,
+        cause: &anyhow::Error,
+        is_reported: bool,
+    ) -> Result<()> {
         self.source.aborted_pre_restores.put(self.id, ());
         block_in_place(|| engine.fall_back(cause))?;
 
         let is_in_group =
             self.request.migration.as_ref().is_some_and(|one| one.freeze == FreezeTrigger::Wait);
         ensure!(!is_in_group, "{cause:#}, and the frozen group can't wait for CRIU's pre-copy: try again");
+        ensure!(
+            !is_reported,
+            "{cause:#}, and the freeze's deadline leaves no time for CRIU's pre-copy: try again"
+        );
         Ok(())
     }
 

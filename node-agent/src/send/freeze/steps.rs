@@ -9,7 +9,8 @@
 //! ```
 
 use std::net::Ipv4Addr;
-use std::sync::mpsc;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -20,7 +21,7 @@ use dray_linux::clock::unix_us;
 use dray_model::ids::InstanceId;
 use dray_model::spec::MigrationEngine;
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio_util::sync::CancellationToken;
 use tracing::instrument;
@@ -57,8 +58,10 @@ pub(in crate::send) struct FreezeAttempt {
     /// Whether to retry the freeze if a socket that the task has closed still has unsent data. CRIU doesn't
     /// see such sockets, so the data would be lost.
     pub(in crate::send) wait_for_closed_sockets: bool,
-    /// Whether the user has limited the freeze time, so that the leader must learn of the freeze at once.
-    pub(in crate::send) is_limited: bool,
+    /// With a limit, the leader must learn of the freeze at once.
+    pub(in crate::send) max_downtime: Option<Duration>,
+    /// Set once the leader's deadline for a frozen task has started.
+    pub(in crate::send) is_reported: Arc<AtomicBool>,
     /// Whether to look for blockers once more. A pre-restore relies on pre-copy's last search, if there was one.
     pub(in crate::send) needs_inspection: bool,
     /// Cancels the dump.
@@ -107,6 +110,14 @@ pub(in crate::send) enum TaskState {
     Retryable(IncomingBuffer, Box<RemainingState>),
 }
 
+/// How far an attempt has come.
+#[derive(PartialEq, Eq)]
+pub(super) enum Stage {
+    Running,
+    Stopped,
+    Checked,
+}
+
 /// An engine's part in each step. Nothing before `dump` may keep the task from running on.
 pub(super) trait FreezeEngine: Into<Engine> + Send {
     type Prepared;
@@ -153,7 +164,7 @@ impl Freeze {
         &self,
         mut engine: E,
         trees: FileSender,
-        on_frozen: oneshot::Sender<()>,
+        progress: &watch::Sender<Stage>,
     ) -> Result<(CompletedDump, FrozenContainer), FreezeFailure> {
         let packets = self.packet_buffer().map_err(|cause| TaskState::Running.because(cause))?;
         let stopped = match self.prepare::<E>(&packets).and_then(|prepared| Self::stop(&engine, prepared)) {
@@ -165,7 +176,7 @@ impl Freeze {
                 return Err(TaskState::Running.because(cause));
             }
         };
-        let _unwatched = on_frozen.send(());
+        progress.send_replace(Stage::Stopped);
 
         // This mostly waits for the disk and for RCU, and takes about as long as the next two steps.
         let volumes = if E::WRITES_TO_VOLUMES { None } else { trees.begin_freezing_volumes() };
@@ -183,6 +194,7 @@ impl Freeze {
             }
         };
 
+        progress.send_replace(Stage::Checked);
         match self.dump(engine, trees, volumes, stopped, checked) {
             Ok((dumped, frozen)) => Ok((dumped, FrozenContainer { packets: Some(packets), ..frozen })),
             Err(cause) => Err(TaskState::Frozen(Some(packets)).because(cause)),

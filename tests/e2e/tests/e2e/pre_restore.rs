@@ -243,6 +243,35 @@ fn criu_takes_over_at_any_point() -> Result<()> {
 }
 
 #[test]
+fn task_is_not_shown_as_frozen_after_a_fallback() -> Result<()> {
+    /// Only the freeze finds the datagram, and it takes long for the sockets.
+    const SCRIPT: &str = "
+sockets = [socket.socket() for _ in range(900)]
+pair = socket.socketpair(type=socket.SOCK_DGRAM)
+pair[0].send(b'x')
+pause('ready')
+";
+
+    with_script("pre-thawed", SCRIPT, |cluster| {
+        wait_for_step(cluster, "ready")?;
+        let home = cluster.task(TASK)?.node;
+        let converged = cluster.failpoint(&home, FaultPoint::SourceConverged, FaultAction::Pause)?;
+        let flags = ["--engine=auto", "--max-downtime=5m"];
+        let name = cluster.migrate_with(TASK, &other_node(cluster, &home)?, &flags)?;
+        converged.wait_reached()?;
+
+        let starting_over = cluster.failpoint(&home, FaultPoint::SourcePreCopy, FaultAction::Pause)?;
+        drop(converged);
+        starting_over.wait_reached()?;
+        let migrations = cluster.migrations()?;
+        ensure!(migrations[0].phase != "frozen", "{migrations:?}");
+
+        drop(starting_over);
+        expect_criu(cluster, &name, "doesn't support")
+    })
+}
+
+#[test]
 fn state_that_a_copy_would_lack_is_refused() -> Result<()> {
     let more = r#""user":"0","ulimits":{"nofile":256},"tmpfs":[{"mountPath":"/app/cache"}]"#;
     let manifest = script_manifest(include_str!("pre_restore/refused.py")).replace(r#""user":"0""#, more);
