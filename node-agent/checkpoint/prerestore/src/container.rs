@@ -1,6 +1,6 @@
 //! The original container as the source's kernel sees it. All readers start here.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 
@@ -32,6 +32,7 @@ pub(crate) struct Process {
     /// The thread whose exit sends the signal of `PR_SET_PDEATHSIG`. Without a signal, the main one will do.
     pub(crate) parent_thread: Id,
     pub(crate) session: Id,
+    session_pid: i32,
     pub(crate) group: Id,
     /// The `signal_struct`, which has all that the threads share.
     pub(crate) shared: KernelStruct,
@@ -66,6 +67,17 @@ impl SourceSpec {
 impl Container {
     pub(crate) fn init(&self) -> Result<&Process> {
         Ok(self.0.get(&INIT).ok_or(Unsupported::Unsettled)?)
+    }
+
+    /// Returns the zombies that lead a session of living processes.
+    pub(crate) fn zombie_leaders(&self, namespace: PidNamespace) -> Vec<Process> {
+        let leaderless =
+            self.0.values().filter(|process| process.session != 0 && !self.0.contains_key(&process.session));
+        let pids: BTreeSet<_> = leaderless.map(|process| process.session_pid).collect();
+        pids.into_iter()
+            .filter_map(|pid| Process::read(pid, namespace).ok())
+            .filter(|leader| leader.task().is_set("exit_state").unwrap_or(false))
+            .collect()
     }
 
     pub(crate) fn by_pid(&self, pid: i32) -> Option<&Process> {
@@ -106,12 +118,14 @@ impl Process {
 
         let shared = leader.task.follow("signal", "signal_struct")?;
         let pids = words(shared.bytes("pids")?);
+        let (session_pid, session) = namespace.translate(pids[SESSION])?;
         Ok(Self {
             id: leader.id,
             pid,
             parent,
             parent_thread,
-            session: namespace.translate(pids[SESSION])?.1,
+            session,
+            session_pid,
             group: namespace.translate(pids[GROUP])?.1,
             shared,
             threads,

@@ -128,9 +128,10 @@ impl State {
 
     /// A thread that was left out would keep all capabilities.
     fn ensure_covers(&self, tree: &Tree<'_>) -> Result<()> {
-        require(self.processes.keys().eq(tree.keys()), Error::Invalid("set of processes"))?;
-        require(self.files.processes().eq(tree.keys()), Error::Invalid("set of file tables"))?;
-
+        let zombies: BTreeSet<_> = self.zombies.iter().map(|zombie| zombie.id).collect();
+        let living = tree.keys().filter(|id| !zombies.contains(id) || !tree[id].threads.is_empty());
+        require(self.processes.keys().eq(living), Error::Invalid("set of processes"))?;
+        require(self.files.processes().eq(self.processes.keys()), Error::Invalid("set of file tables"))?;
         for (id, process) in &self.processes {
             let mut ids = process.threads.iter().map(|(thread, _)| thread.id);
             let is_same = ids.next() == Some(*id)
@@ -138,9 +139,11 @@ impl State {
                 && BTreeSet::from_iter(ids) == tree[id].threads;
             require(is_same, Error::Invalid("set of threads"))?;
         }
+        let is_valid = |zombie: &Zombie| {
+            zombie.id != INIT && !self.processes.contains_key(&zombie.id) && zombie.node.has_parent_in(tree)
+        };
         require(
-            self.zombies.len() <= ZOMBIES_MAX
-                && self.zombies.iter().all(|zombie| zombie.node.has_parent_in(tree)),
+            self.zombies.len() <= ZOMBIES_MAX && self.zombies.iter().all(is_valid),
             Error::Invalid("zombie"),
         )
     }
@@ -156,8 +159,10 @@ impl State {
 
     fn restore_relatives<'a>(&'a self, mut tree: Tree<'a>, script: &mut Script) {
         for Zombie { id, node, .. } in &self.zombies {
-            tree::fork(*id, node, Origin::of(*id, node, &tree), script);
-            tree.insert(*id, node);
+            if !tree.contains_key(id) {
+                tree::fork(*id, node, Origin::of(*id, node, &tree), script);
+                tree.insert(*id, node);
+            }
         }
         tree::join_groups(&self.groups, script);
         for zombie in &self.zombies {

@@ -157,6 +157,11 @@ impl ContainerCopy {
     }
 
     fn apply(&mut self, update: &Update) -> Result<()> {
+        if let Update::Clocks(original) = update {
+            // CRIU can still take over, which it can't once the freeze has found the lag.
+            return self.clock_lag(*original, CLOCK_LAG_MAX / 2).map(drop);
+        }
+
         self.tracer.run(&self.model.plan(update)?)?;
 
         if let Update::Process(id, layout) = update {
@@ -202,12 +207,15 @@ impl ContainerCopy {
         Ok(())
     }
 
+    fn clock_lag(&self, original: Clocks, most: Duration) -> Result<Duration> {
+        let lag = Clocks::of(self.blank.pid)?.time_until(original);
+        require(lag <= most, Unsupported::ClockDrift)?;
+        Ok(lag)
+    }
+
     /// Leaves the copy to its freezer, once its clocks have reached the original's.
     fn release(self, original: Clocks) -> Result<()> {
-        let lag = Clocks::of(self.blank.pid)?.time_until(original);
-        require(lag <= CLOCK_LAG_MAX, Unsupported::ClockDrift)?;
-        thread::sleep(lag);
-
+        thread::sleep(self.clock_lag(original, CLOCK_LAG_MAX)?);
         self.blank.freezer.freeze(FREEZE_TIMEOUT)?;
         self.tracer.detach()
     }

@@ -46,6 +46,8 @@ pub enum Update {
     Abandon,
     /// Marks the place of pages that travel on another connection.
     Pages,
+    /// The original's clocks at the start of a round.
+    Clocks(Clocks),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -78,6 +78,8 @@ impl AddressSpace {
         }
 
         let mut changes: Vec<_> = self.spans().subtract(&kept).iter().map(Change::Unmap).collect();
+        // A zombie has none, and its copy passes its own on to its session.
+        let vdso = if vdso.is_empty() { &self.vdso } else { vdso };
         if self.vdso != vdso {
             changes.push(Change::MoveVdso { from: self.vdso.clone(), to: vdso.to_vec() });
         }

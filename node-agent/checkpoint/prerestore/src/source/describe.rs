@@ -208,7 +208,7 @@ fn ensure_separate(container: &Container) -> Result<()> {
     Ok(())
 }
 
-/// Finds the children that have left the cgroup.
+/// Finds the children that have left the cgroup. Session leaders come first.
 fn zombies(container: &Container, namespace: PidNamespace) -> Result<Vec<Process>> {
     let mut zombies = Vec::new();
     for thread in container.0.values().flat_map(|process| &process.threads) {
@@ -220,6 +220,7 @@ fn zombies(container: &Container, namespace: PidNamespace) -> Result<Vec<Process
         }
     }
     require(zombies.len() <= ZOMBIES_MAX, Unsupported::Size)?;
+    zombies.sort_by_key(|zombie| zombie.session != zombie.id);
     Ok(zombies)
 }
 
@@ -229,13 +230,6 @@ fn groups(container: &Container, zombies: &[Process]) -> Result<BTreeMap<Id, Id>
     let nodes: BTreeMap<_, _> = all().map(|process| (process.id, Node::of(process))).collect();
     let order = tree::creation_order(&nodes.iter().map(|(id, node)| (*id, node)).collect());
     require(order.len() == nodes.len(), Unsupported::Orphan)?;
-
-    // Zombies are created last, when their sessions' members would hold their IDs.
-    let is_zombie = |id| nodes.contains_key(&id) && !container.0.contains_key(&id);
-    require(
-        all().all(|process| process.session == process.id || !is_zombie(process.session)),
-        Unsupported::Orphan,
-    )?;
 
     let moved = all().filter(|process| process.group != process.session);
     let groups: BTreeMap<_, _> = moved.map(|process| (process.id, process.group)).collect();

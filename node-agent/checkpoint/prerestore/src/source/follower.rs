@@ -15,6 +15,7 @@ use crate::container::{Container, PidNamespace, Process, SourceSpec};
 use crate::error::{Error, Result, Unsupported, require};
 use crate::mappings::{Backing, Listing};
 use crate::paths::Resolver;
+use crate::timers::Clocks;
 use crate::tree::{self, Origin, Tree};
 use crate::update::Update;
 use crate::{INIT, Id};
@@ -81,6 +82,7 @@ impl Follower {
             WriteTracker::wait_for_direct_reads(self.originals.values_mut().map(|one| &mut one.tracker));
         }
 
+        self.add_zombie_leaders(&container);
         self.shared.find(&resolver);
         self.shared.compare_running();
 
@@ -104,6 +106,7 @@ impl Follower {
             self.originals.insert(id, original);
             listings.push(listing.map(|listing| (id, listing)));
         }
+        self.add_zombie_leaders(&container);
         self.shared.find(&resolver);
 
         Ok(ContainerScan { container, listings: listings.into_iter().collect::<Result<_>>()?, resolver })
@@ -111,6 +114,7 @@ impl Follower {
 
     /// Brings the copy up to the last scan, or as far as the sink allows.
     pub(super) fn send(&mut self, sink: &mut dyn Sink) -> Result<()> {
+        sink.update(&Update::Clocks(Clocks::of(self.spec.container.init)?))?;
         self.send_processes(sink)?;
         self.shared.send_pages(sink)
     }
@@ -199,6 +203,14 @@ impl Follower {
             sharing.into_iter().find(|process| !ids.contains(&process.parent))
         });
         Ok(owners.collect())
+    }
+
+    /// These have to exist before their sessions' members, which would hold their IDs. So their copies
+    /// live until the freeze, without memory.
+    fn add_zombie_leaders(&mut self, container: &Container) {
+        for leader in container.zombie_leaders(self.namespace) {
+            self.originals.insert(leader.id, Original::new(&leader, self.spec.tracking));
+        }
     }
 
     /// Pairs each process with what is known of it, and forgets the others.

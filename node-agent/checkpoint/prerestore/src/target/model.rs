@@ -54,6 +54,7 @@ impl Model {
             Update::Begin { .. }
             | Update::Select(_)
             | Update::Pages
+            | Update::Clocks(_)
             | Update::Frozen(_)
             | Update::Abandon => {
                 return Err(Error::Invalid("update"));

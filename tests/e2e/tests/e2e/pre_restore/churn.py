@@ -118,6 +118,13 @@ def start_child():
         os._exit(1)
 
 
+def spawn_child():
+    if os.getpid() == 1 and len(children) <= 3:
+        # The child shares the memory until it has done all of these.
+        delay = [(os.POSIX_SPAWN_OPEN, 0, '/dev/null', os.O_RDONLY, 0)] * random.randrange(300)
+        children[os.posix_spawn('/bin/sh', ['sh', '-c', 'exit 2'], {}, file_actions=delay)] = 2
+
+
 def reap_children():
     try:
         while (child := os.waitpid(-1, os.WNOHANG))[0]:
@@ -130,7 +137,7 @@ def reap_children():
 
 def step():
     memory = [map_pages, unmap_pages, write_pages, write_pages, drop_pages, move_pages]
-    others = [open_channel, open_file, open_shared_memory, start_thread, start_child, reap_children]
+    others = [open_channel, open_file, open_shared_memory, start_thread, start_child, spawn_child, reap_children]
     random.choice(memory + others)()
     time.sleep(0.005)
 

@@ -1,4 +1,4 @@
-# Processes whose leaders have exited, and one that dies with the thread that has forked it.
+# Processes whose leaders are gone or zombies, and one that dies with the thread that has forked it.
 def fork(body):
     if pid := os.fork():
         return pid
@@ -10,6 +10,10 @@ def lead(become_leader):
     become_leader()
     for _ in range(2):
         fork(lambda: (os.urandom(99999), signal.pause()))
+
+
+def leave_zombie(body):
+    os.waitid(os.P_PID, fork(body), os.WEXITED | os.WNOWAIT)
 
 
 def family():
@@ -25,6 +29,7 @@ def supervise():
 
 for become_leader in os.setsid, os.setpgrp:
     os.waitpid(fork(lambda: lead(become_leader)), 0)
+    leave_zombie(lambda: (lead(become_leader), leave_zombie(lambda: lead(os.setpgrp))))
 barrier = threading.Barrier(2)
 threading.Thread(target=supervise).start()
 barrier.wait()
