@@ -245,15 +245,18 @@ impl<'c> AppFixture<'c> {
 
     /// Migrates the application ten times while a client script runs, and returns the client's stdout. Every
     /// second migration uses `verify: contents`, and only the others are timed. Before those ten
-    /// with CRIU come two with the engine `auto`.
+    /// with CRIU come ten with the engine `auto`.
     ///
     /// First checks that a dry run, a canceled migration and a checkpoint leave it as it was.
     pub fn migrate_under_load(&mut self, script: &str) -> Result<String> {
         check_no_side_effects(self.cluster, &self.task, &self.free_node()?)?;
 
         let client = self.spawn_client(script)?;
-        self.migrate_once("auto", "contents")?;
-        let automatic = self.migrate_once("auto", "state")?;
+        let mut automatic = None;
+        for _ in 0..crate::migration_count(MIGRATIONS)?.div_ceil(2) {
+            self.migrate_once("auto", "contents")?;
+            automatic = Some(self.migrate_once("auto", "state")?);
+        }
 
         let mut predicted_freezes = Vec::new();
         let moves = (0..crate::migration_count(MIGRATIONS)?).map(|number| {
@@ -271,7 +274,7 @@ impl<'c> AppFixture<'c> {
         let output = client.stop();
         self.migrations =
             moves.with_context(|| format!("client output: {output:?}"))?.into_iter().step_by(2).collect();
-        self.automatic = Some(automatic);
+        self.automatic = automatic;
         self.predicted_freezes = predicted_freezes;
         output
     }
