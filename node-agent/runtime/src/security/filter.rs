@@ -196,7 +196,7 @@ mod tests {
 
     /// Runs a filter as the kernel does, on the 32-bit words of `struct seccomp_data`.
     fn run(filter: &SeccompFilter, architecture: u32, number: u32, argument: u32) -> u32 {
-        let data = [number, architecture, 0, 0, argument, 0, argument, 0];
+        let data = [number, architecture, 0, 0, argument, 0, argument, 0, argument, 0];
         let (mut at, mut loaded) = (0, 0);
         loop {
             let Instruction(code, yes, no, k) = filter.0[at];

@@ -15,7 +15,7 @@
 //! its fallback, `clone`, are checked.
 //!
 //! Features whose state a migration would silently lose also fail with `ENOSYS`: Landlock, `mseal`,
-//! protection keys, dnotify, and (with `EINVAL`) [`BLOCKED_PRCTL_OPTIONS`]. An application that requests such a
+//! protection keys, and (with `EINVAL`) the [`unknown_options`] of some calls. An application that requests such a
 //! sandbox must learn that it has none. So does `rseq`, unless the workload asks [`with_rseq`] for it.
 //!
 //! `ptrace` and `process_vm_*` are allowed, because inside a user namespace they reach only the container's
@@ -97,9 +97,51 @@ const NAMESPACE_FLAGS: [u32; 7] =
 /// hypervisor, and `AF_ALG`, which let any user write to the page cache (CVE-2026-31431).
 const ALLOWED_SOCKET_FAMILIES: [u32; 5] = [1, 2, 10, 16, 17];
 
-/// Blocked `prctl` options, whose state a migration would lose: `PR_SET_TSC`, `PR_SET_SYSCALL_USER_DISPATCH`
-/// and `PR_SET_MDWE`.
-const BLOCKED_PRCTL_OPTIONS: [u32; 3] = [26, 59, 65];
+/// The options of `prctl` and the commands of `fcntl` that migration accounts for. Pre-restore's
+/// `syscalls.txt` has their names.
+const PRCTL_OPTIONS: [u32; 34] = [
+    1,
+    2,
+    3,
+    4,
+    7,
+    8,
+    13,
+    15,
+    16,
+    21,
+    22,
+    23,
+    24,
+    25,
+    27,
+    28,
+    29,
+    30,
+    34,
+    35,
+    36,
+    37,
+    38,
+    39,
+    40,
+    41,
+    42,
+    47,
+    52,
+    53,
+    66,
+    68,
+    0x4155_5856,
+    0x5961_6d61,
+];
+const FCNTL_COMMANDS: [u32; 28] = [
+    0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 15, 16, 17, 36, 37, 38, 1024, 1025, 1027, 1028, 1030, 1031, 1032,
+    1033, 1034, 1035,
+];
+
+/// `SO_PASSRIGHTS`. The options after it, such as `SO_INQ`, can't be read back.
+const LAST_SOCKET_OPTION: u32 = 83;
 
 /// Blocked `arch_prctl` options, whose state a migration would lose: `ARCH_SET_CPUID`,
 /// `ARCH_REQ_XCOMP_PERM` (AMX) and `ARCH_ENABLE_TAGGED_ADDR`.
@@ -110,14 +152,12 @@ const BLOCKED_ARCH_OPTIONS: [u32; 3] = [0x1012, 0x1023, 0x4002];
 pub fn default_seccomp() -> LinuxSeccomp {
     let names =
         |lists: [&str; 2]| lists.iter().flat_map(|list| list.split_whitespace()).map(str::to_owned).collect();
-    let no_dnotify = arg(1, LinuxSeccompOperator::ScmpCmpNe, libc::F_NOTIFY.unsigned_abs(), None);
     let mut syscalls = vec![
         allow(names([COMMON, LEGACY]), Vec::new()),
         forbid(names([FORBIDDEN, FORBIDDEN_LEGACY]), Vec::new()),
-        allow(vec!["fcntl".into()], vec![no_dnotify]),
+        allow(vec!["arch_prctl".into(), "fcntl".into(), "prctl".into()], Vec::new()),
     ];
-    syscalls.extend(without_options("prctl", &BLOCKED_PRCTL_OPTIONS));
-    syscalls.extend(without_options("arch_prctl", &BLOCKED_ARCH_OPTIONS));
+    syscalls.extend(unknown_options());
     syscalls.extend(only_values("socket", &ALLOWED_SOCKET_FAMILIES));
     syscalls.extend(only_values("socketpair", &ALLOWED_SOCKET_FAMILIES));
     syscalls.extend(only_values("personality", &PERSONALITIES));
@@ -152,28 +192,40 @@ pub(crate) fn without_pidfds(mut profile: LinuxSeccomp) -> LinuxSeccomp {
     profile
 }
 
-/// Builds rules that allow `call` only if its first argument is one of `values`.
-fn only_values(call: &str, values: &[u32]) -> Vec<LinuxSyscall> {
-    let equals =
-        |value: &u32| allow(vec![call.into()], vec![arg(0, LinuxSeccompOperator::ScmpCmpEq, *value, None)]);
-    let other = forbid(vec![call.into()], none_of(values));
-    values.iter().map(equals).chain([other]).collect()
-}
+/// Builds rules that fail as on a kernel that lacks an option. With another error, systemd would refuse to
+/// start a service.
+fn unknown_options() -> Vec<LinuxSyscall> {
+    use LinuxSeccompOperator::{ScmpCmpEq, ScmpCmpGt, ScmpCmpNe};
 
-/// Builds rules that allow `call` unless its first argument is one of `options`. systemd takes only `EINVAL`
-/// to mean that the kernel lacks an option, and otherwise refuses to start a service.
-fn without_options(call: &str, options: &[u32]) -> Vec<LinuxSyscall> {
-    let mut rules = vec![allow(vec![call.into()], none_of(options))];
-    for &option in options {
-        let is_option = arg(0, LinuxSeccompOperator::ScmpCmpEq, option, None);
-        rules.push(fail(libc::EINVAL, vec![call.into()], vec![is_option]));
+    let huge_page_mode =
+        vec![arg(0, ScmpCmpEq, libc::PR_SET_THP_DISABLE.unsigned_abs(), None), arg(2, ScmpCmpNe, 0, None)];
+    let new_socket_option = vec![
+        arg(1, ScmpCmpEq, libc::SOL_SOCKET.unsigned_abs(), None),
+        arg(2, ScmpCmpGt, LAST_SOCKET_OPTION, None),
+    ];
+    let mut rules = vec![
+        fail(libc::EINVAL, vec!["prctl".into()], none_of(0, &PRCTL_OPTIONS)),
+        fail(libc::EINVAL, vec!["prctl".into()], huge_page_mode),
+        fail(libc::EINVAL, vec!["fcntl".into()], none_of(1, &FCNTL_COMMANDS)),
+        fail(libc::ENOPROTOOPT, vec!["setsockopt".into()], new_socket_option),
+    ];
+    for option in BLOCKED_ARCH_OPTIONS {
+        rules.push(fail(libc::EINVAL, vec!["arch_prctl".into()], vec![arg(0, ScmpCmpEq, option, None)]));
     }
     rules
 }
 
-/// Builds the seccomp condition that a syscall's first argument is none of `values`.
-fn none_of(values: &[u32]) -> Vec<LinuxSeccompArg> {
-    values.iter().map(|value| arg(0, LinuxSeccompOperator::ScmpCmpNe, *value, None)).collect()
+/// Builds rules that allow `call` only if its first argument is one of `values`.
+fn only_values(call: &str, values: &[u32]) -> Vec<LinuxSyscall> {
+    let equals =
+        |value: &u32| allow(vec![call.into()], vec![arg(0, LinuxSeccompOperator::ScmpCmpEq, *value, None)]);
+    let other = forbid(vec![call.into()], none_of(0, values));
+    values.iter().map(equals).chain([other]).collect()
+}
+
+/// Builds the seccomp condition that a syscall's argument is none of `values`.
+fn none_of(index: usize, values: &[u32]) -> Vec<LinuxSeccompArg> {
+    values.iter().map(|value| arg(index, LinuxSeccompOperator::ScmpCmpNe, *value, None)).collect()
 }
 
 /// Builds rules that allow `call` only if its first argument contains none of `flags`.
@@ -218,11 +270,23 @@ mod tests {
 
     use super::*;
 
+    fn table_entries() -> impl Iterator<Item = &'static str> {
+        let table = include_str!("../../../checkpoint/prerestore/syscalls.txt");
+        table.lines().filter(|line| !line.starts_with('#')).flat_map(str::split_whitespace)
+    }
+
+    #[test]
+    fn pre_restore_accounts_for_every_allowed_option() {
+        for (prefix, allowed) in [("PR_", &PRCTL_OPTIONS[..]), ("F_", &FCNTL_COMMANDS)] {
+            let options = table_entries().filter_map(|entry| entry.strip_prefix(prefix)?.split_once('='));
+            let listed: BTreeSet<u32> = options.map(|(_, number)| number.parse().unwrap()).collect();
+            assert_eq!(Vec::from_iter(listed), allowed);
+        }
+    }
+
     #[test]
     fn pre_restore_accounts_for_every_allowed_call() {
-        let table = include_str!("../../../checkpoint/prerestore/syscalls.txt");
-        let listed: BTreeSet<_> =
-            table.lines().filter(|line| !line.starts_with('#')).flat_map(str::split_whitespace).collect();
+        let listed: BTreeSet<_> = table_entries().filter(|entry| !entry.contains('=')).collect();
 
         let profile = default_seccomp();
         let allowing = profile

@@ -63,7 +63,7 @@ fn any_state_difference_rolls_back_migration() -> Result<()> {
         let baseline = next_report(cluster)?;
         ensure!(baseline.contains("((2, 54321, 54321), b'(1, 0, 0)', (2, 54321, 54321))"), "{baseline}");
         ensure!(
-            log_lines_with_prefix(cluster, "not offered: ")? == ["[38, 38, 38, 22, 38]"],
+            log_lines_with_prefix(cluster, "not offered: ")? == ["[38, 38, 38, 22, 22]"],
             "Landlock and similar syscalls must fail as on a kernel without them"
         );
 

@@ -92,7 +92,7 @@ const GROUPS: [OptionGroup; 11] = [
         ("IP_HDRINCL", 3, OFF), ("IP_RECVOPTS", 6, OFF), ("IP_RETOPTS", 7, OFF), ("IP_RECVTTL", 12, OFF),
         ("IP_RECVTOS", 13, OFF), ("IP_RECVORIGDSTADDR", 20, OFF), ("IP_CHECKSUM", 23, OFF), ("IP_RECVFRAGSIZE", 25, OFF),
         ("IP_RECVERR_RFC4884", 26, OFF), ("IP_MULTICAST_IF", 32, OFF), ("IP_MULTICAST_TTL", 33, ON), ("IP_MULTICAST_LOOP", 34, ON),
-        ("IP_MULTICAST_ALL", 49, ALWAYS), ("IP_UNICAST_IF", 50, OFF),
+        ("IP_MULTICAST_ALL", 49, ALWAYS), ("IP_UNICAST_IF", 50, OFF), ("IP_PASSSEC", 18, OFF),
     ] },
     OptionGroup { level: IPPROTO_IPV6, applies: |socket| socket.family == AF_INET6, options: &[
         ("IPV6_UNICAST_HOPS", 16, &[64]), ("IPV6_MTU_DISCOVER", 23, ON), ("IPV6_RECVERR", 25, OFF), ("IPV6_V6ONLY", 26, OFF),
@@ -103,6 +103,9 @@ const GROUPS: [OptionGroup; 11] = [
         ("IPV6_MULTICAST_ALL", 29, ON), ("IPV6_RECVPKTINFO", 49, OFF), ("IPV6_RECVHOPLIMIT", 51, OFF), ("IPV6_RECVHOPOPTS", 53, OFF),
         ("IPV6_RECVRTHDR", 56, OFF), ("IPV6_RECVDSTOPTS", 58, OFF), ("IPV6_RECVPATHMTU", 60, OFF), ("IPV6_DONTFRAG", 62, OFF),
         ("IPV6_RECVTCLASS", 66, OFF), ("IPV6_RECVORIGDSTADDR", 74, OFF), ("IPV6_UNICAST_IF", 76, OFF), ("IPV6_RECVFRAGSIZE", 77, OFF),
+        ("IPV6_2292PKTINFO", 2, OFF), ("IPV6_2292HOPOPTS", 3, OFF), ("IPV6_2292DSTOPTS", 4, OFF),
+        ("IPV6_2292RTHDR", 5, OFF), ("IPV6_2292HOPLIMIT", 8, OFF), ("IPV6_RECVERR_RFC4884", 31, OFF),
+        ("IPV6_FLOWINFO_SEND", 33, OFF),
     ] },
     OptionGroup { level: IPPROTO_TCP, applies: |socket| socket.is_tcp(), options: &[
         ("TCP_NODELAY", 1, OFF), ("TCP_CORK", 3, OFF), ("TCP_KEEPIDLE", 4, &[7200]), ("TCP_KEEPINTVL", 5, &[75]),
@@ -114,6 +117,7 @@ const GROUPS: [OptionGroup; 11] = [
     OptionGroup { level: IPPROTO_TCP, applies: |socket| socket.is_tcp() && socket.listens, options: &[
         ("TCP_MAXSEG", 2, &[536]), ("TCP_DEFER_ACCEPT", 9, OFF), ("TCP_WINDOW_CLAMP", 10, OFF), ("TCP_FASTOPEN", 23, OFF),
         ("TCP_SAVE_SYN", 27, OFF), ("TCP_FASTOPEN_NO_COOKIE", 34, OFF),
+        ("TCP_FASTOPEN_CONNECT", 30, OFF),
     ] },
     OptionGroup { level: IPPROTO_UDP, applies: |socket| socket.is_ip() && socket.protocol == IPPROTO_UDP, options: &[
         ("UDP_CORK", 1, OFF), ("UDP_NO_CHECK6_TX", 101, OFF), ("UDP_NO_CHECK6_RX", 102, OFF), ("UDP_SEGMENT", 103, OFF),
@@ -127,7 +131,10 @@ const GROUPS: [OptionGroup; 11] = [
         ("SO_PASSCRED", 16, OFF), ("SO_PASSSEC", 34, OFF), ("SO_PASSPIDFD", 76, OFF), ("SO_PASSRIGHTS", 83, ON),
     ] },
     // TCP autotunes its buffer sizes.
-    OptionGroup { level: SOL_SOCKET, applies: |socket| !socket.is_tcp(), options: &[("SO_SNDBUF", 7, ALWAYS), ("SO_RCVBUF", 8, ALWAYS)] },
+    OptionGroup { level: SOL_SOCKET, applies: |socket| !socket.is_tcp(), options: &[
+        ("SO_SNDBUF", 7, ALWAYS), ("SO_RCVBUF", 8, ALWAYS), ("SO_TIMESTAMP_NEW", 63, OFF),
+        ("SO_TIMESTAMPNS_NEW", 64, OFF), ("SO_RCVPRIORITY", 82, OFF),
+    ] },
     OptionGroup { level: SOL_SOCKET, applies: |_| true, options: &[
         ("SO_DONTROUTE", 5, OFF), ("SO_BROADCAST", 6, OFF), ("SO_KEEPALIVE", 9, OFF), ("SO_OOBINLINE", 10, OFF),
         ("SO_NO_CHECK", 11, OFF), ("SO_PRIORITY", 12, OFF), ("SO_LINGER", 13, &[0; 2]), ("SO_REUSEPORT", 15, ALWAYS),
@@ -280,6 +287,59 @@ mod tests {
                 let always = ["IP_MULTICAST_ALL", "SO_SNDBUF", "SO_RCVBUF", "SO_REUSEPORT", "SO_BUF_LOCK"];
                 assert!(noted.facts(Row::SocketOptions).all(|fact| always.contains(&fact.name)), "{noted:?}");
                 assert!(noted.facts(Row::SocketOptions).next().is_some());
+            }
+        }
+    }
+
+    /// The options that need no capability and aren't in [`GROUPS`], by level.
+    const OTHERS: [(i32, &[i32], &str); 10] = [
+        (SOL_SOCKET, &[25, 65, 66, 67], "other names for recorded options"),
+        (SOL_SOCKET, &[26, 27, 50, 51, 52, 68], "filters, which pre-restore detects"),
+        (SOL_SOCKET, &[14, 41, 43, 53, 80], "without effect on a veth"),
+        (SOL_SOCKET, &[49, 73, 74], "hints about the host's CPUs, memory and routes"),
+        (IPPROTO_IP, &[4, 5, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48], "detected"),
+        (IPPROTO_IPV6, &[6, 20, 21, 27, 28, 42, 43, 44, 45, 46, 47, 48, 57], "detected"),
+        (IPPROTO_IPV6, &[24, 30, 32, 50, 70, 72], "about IPv6 routes, and a task has only its loopback"),
+        (IPPROTO_IPV6, &[78], "another name for IP_FREEBIND"),
+        (IPPROTO_TCP, &[13, 14, 31, 32, 38, 39, 40], "congestion control; keys and kTLS are detected"),
+        (IPPROTO_TCP, &[12, 17, 21, 22, 33], "momentary, obsolete, for repair mode, or a Fast Open key"),
+    ];
+
+    #[test]
+    fn every_option_of_the_kernel_is_accounted_for() {
+        const NOBODY: u32 = 65534;
+        const REFUSALS: [i32; 4] = [libc::ENOPROTOOPT, libc::EOPNOTSUPP, libc::EPERM, libc::EACCES];
+        rustix::thread::set_thread_uid(rustix::thread::Uid::from_raw(NOBODY)).unwrap();
+
+        // The sandbox refuses higher numbers of the first level.
+        let levels = [
+            (SOL_SOCKET, 83),
+            (IPPROTO_IP, 199),
+            (IPPROTO_IPV6, 199),
+            (IPPROTO_TCP, 199),
+            (IPPROTO_UDP, 199),
+        ];
+        let mut unknown: Vec<_> = levels
+            .into_iter()
+            .flat_map(|(level, last)| (1..=last).map(move |number| (level, number)))
+            .collect();
+        for group in all_groups() {
+            unknown.retain(|option| {
+                !group.options.iter().any(|(_, number, _)| *option == (group.level, *number))
+            });
+        }
+        for (level, numbers, _why) in OTHERS {
+            unknown.retain(|option| option.0 != level || !numbers.contains(&option.1));
+        }
+
+        for family in [AddressFamily::UNIX, AddressFamily::INET, AddressFamily::INET6] {
+            for kind in [SocketType::STREAM, SocketType::DGRAM] {
+                let fd = socket(family, kind, None).unwrap();
+                for &option in &unknown {
+                    let result = socket::set(fd.as_fd(), option, &1_i32.to_ne_bytes());
+                    let errno = result.err().and_then(|error| error.raw_os_error());
+                    assert!(errno.is_some_and(|errno| REFUSALS.contains(&errno)), "{option:?}: {errno:?}");
+                }
             }
         }
     }
