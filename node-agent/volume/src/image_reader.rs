@@ -20,7 +20,7 @@ use crate::stream::{DATA_BYTES_MAX, StreamRecord};
 const READAHEAD_EXTENTS: usize = 64;
 
 /// Limits the readahead of large extents, behind which the task's own I/O would queue up.
-const READAHEAD_BYTES: u64 = 4 << 20;
+const READAHEAD_BYTES: u64 = 1 << 20;
 
 /// Maximum bytes of a disk image that may stay in the page cache after they have been read.
 const CACHED_BYTES_MAX: u64 = 16 << 20;

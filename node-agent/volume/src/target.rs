@@ -16,7 +16,7 @@ use crate::image_writer::ImageWriter;
 use crate::stream::{RecordReader, StreamError, StreamRecord};
 
 /// How much a paced receiver writes between two syncs.
-const PACED_BYTES: u64 = 2 << 20;
+const PACED_BYTES: u64 = 512 << 10;
 
 /// An error while applying a round of changed blocks to the local copy of a volume. The copy is unusable
 /// afterwards and must be deleted.
