@@ -80,6 +80,8 @@ pub enum Unsupported {
     Orphan,
     #[error("unusual flags of clone(2)")]
     CloneFlags,
+    #[error("login sessions (`/proc/self/loginuid`)")]
+    Login,
     #[error("32-bit code")]
     Not64Bit,
     #[error("seccomp filters with a listener or new flags")]

@@ -9,6 +9,7 @@ mod inotify;
 mod locks;
 mod pipes;
 mod read;
+mod segment;
 mod socket;
 mod tables;
 mod tcp;
@@ -75,14 +76,21 @@ struct OpenFile {
 #[derive(Debug, Serialize, Deserialize)]
 enum Object {
     Named(Arc<NamedFile>),
-    Unnamed { inode: Inode, is_linkable: bool },
+    Unnamed {
+        inode: Inode,
+        is_linkable: bool,
+    },
     Inotify(Inotify),
     Pidfd(Id),
-    Pipe { inode: u64 },
+    Pipe {
+        inode: u64,
+    },
     Event(EventFile),
     Epoll(Epoll),
     Inet(Box<InetSocket>),
     Unix(Box<UnixSocket>),
+    /// The description that memfd_create(2) has returned. Any other writable one would prevent an exec.
+    Memfd(Inode),
 }
 
 /// Who gets `SIGIO` (`F_SETOWN_EX`, `F_SETSIG`).
@@ -101,6 +109,8 @@ struct SignalRecipient {
 enum Stage {
     First,
     Listeners,
+    /// A newer connection may have the same addresses.
+    FinishedConnections,
     Connections,
 }
 
@@ -197,11 +207,11 @@ impl Files {
         tables: &mut Tables<'_>,
     ) -> Result<()> {
         let flags = file.flags & OPEN_FLAGS;
+        let held = |inode| shared.get(inode).copied().ok_or(Error::Invalid("unnamed file"));
         let fd = match &file.object {
             Object::Named(named) => tables.open(|fd, script| named.open(flags, fd, script))?,
-            Object::Unnamed { inode, .. } => {
-                tables.reopen(*shared.get(inode).ok_or(Error::Invalid("unnamed file"))?, flags)
-            }
+            Object::Unnamed { inode, .. } => tables.reopen(held(inode)?, flags),
+            Object::Memfd(inode) => tables.fetch(held(inode)?),
             Object::Pipe { .. } => return Err(Error::Invalid("pipe")),
             Object::Event(event) => tables.open(|fd, script| event.create(fd, now, script))?,
             Object::Inotify(_) => tables.open(Inotify::create)?,
@@ -211,7 +221,11 @@ impl Files {
                 fd
             }
             Object::Epoll(_) => tables.open(Epoll::create)?,
-            Object::Inet(socket) => tables.open(|fd, script| socket.create(fd, script))?,
+            Object::Inet(socket) => {
+                let fd = tables.next_fd();
+                socket.create(fd, tables.lowest_free(), tables.script)?;
+                fd
+            }
             Object::Unix(socket) => return socket.create(id, &self.open, tables),
         };
         tables.settle(id, fd);

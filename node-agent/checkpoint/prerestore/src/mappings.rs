@@ -229,7 +229,11 @@ impl Mapping {
             Backing::File(file) => file.open(access, SCRATCH_FD, script)?,
             Backing::SharedMemory { inode } | Backing::Deleted { inode } => {
                 let fd = shared.get(inode).ok_or(Error::Invalid("shared mapping"))?;
-                script.reopen(INIT, *fd, access).returning(SCRATCH_FD);
+                if access == libc::O_RDWR {
+                    script.borrow_from_init(*fd);
+                } else {
+                    script.reopen(INIT, *fd, access).returning(SCRATCH_FD);
+                }
             }
             Backing::SystemV { id } => {
                 let mode = if access == libc::O_RDWR { 0 } else { libc::SHM_RDONLY };

@@ -5,9 +5,9 @@ use std::fmt;
 
 use syscalls::Sysno;
 
-use crate::Id;
 use crate::budget::STEPS_MAX;
 use crate::x86_64::Registers;
+use crate::{INIT, Id};
 
 /// Free in every process until its files are restored, and so the result of each call that opens one.
 pub(crate) const SCRATCH_FD: i32 = 0;
@@ -161,6 +161,19 @@ impl Script {
     pub(crate) fn keep_scratch_as(&mut self, fd: i32) {
         call!(self, dup2(SCRATCH_FD, fd));
         call!(self, close(SCRATCH_FD));
+    }
+
+    /// Duplicates one of init's descriptors as [`SCRATCH_FD`], while other processes have none.
+    pub(crate) fn borrow_from_init(&mut self, fd: i32) {
+        const NEXT_FD: i32 = SCRATCH_FD + 1;
+
+        if self.thread == INIT {
+            return call!(self, dup(fd)).returning(SCRATCH_FD);
+        }
+        call!(self, pidfd_open(INIT, 0)).returning(SCRATCH_FD);
+        call!(self, pidfd_getfd(SCRATCH_FD, fd, 0)).returning(NEXT_FD);
+        call!(self, dup2(NEXT_FD, SCRATCH_FD));
+        call!(self, close(NEXT_FD));
     }
 
     /// Opens a process's descriptor again, which gives a new open file description.

@@ -65,6 +65,7 @@ impl ThreadState {
         require(flags & SPECULATION_CONTROLS == 0, Unsupported::Scheduling)?;
         let personality = task.get("personality")?;
         require(personality & !PERSONALITIES == 0, Unsupported::Sandbox)?;
+        require(!task.has("loginuid") || spec.user(task, "loginuid").is_err(), Unsupported::Login)?;
 
         Ok(Self {
             id: thread.id,

@@ -277,7 +277,15 @@ fn state_that_a_copy_would_lack_is_refused() -> Result<()> {
     let manifest = script_manifest(include_str!("pre_restore/refused.py")).replace(r#""user":"0""#, more);
 
     with_manifest("pre-refused", &manifest, |cluster| {
-        for reason in ["Unix connection", "relative.sock", "mc_list", "limit of open files", "moved away"] {
+        for reason in [
+            "Unix connection",
+            "relative.sock",
+            "mc_list",
+            "leases",
+            "login",
+            "limit of open files",
+            "moved away",
+        ] {
             wait_for_step(cluster, reason)?;
             let plan = dry_run(cluster, "auto")?;
             ensure!(plan.contains(reason), "{plan}");

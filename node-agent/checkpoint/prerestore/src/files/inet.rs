@@ -16,7 +16,8 @@ use crate::error::{Result, Unsupported, require};
 use crate::script::{Script, call};
 
 /// The options that restoring a socket changes, or that would keep its queue from filling.
-const SET_LAST: [(i32, i32); 4] = [
+const SET_LAST: [(i32, i32); 5] = [
+    (libc::SOL_SOCKET, libc::SO_REUSEPORT),
     (libc::SOL_SOCKET, libc::SO_REUSEADDR),
     (libc::SOL_SOCKET, libc::SO_DONTROUTE),
     (libc::SOL_SOCKET, SO_BUF_LOCK),
@@ -27,6 +28,8 @@ const SET_LAST: [(i32, i32); 4] = [
 pub(super) struct InetSocket {
     local: SocketAddr,
     role: Role,
+    /// Whether `SO_REUSEPORT` is set, or was when the socket got its port.
+    shares_port: bool,
     settings: Settings,
     /// The sizes of the send and the receive buffer, unless those of a new socket will do.
     buffers: Option<[u32; 2]>,
@@ -44,6 +47,7 @@ enum Role {
     Connection(Connection),
     /// A connection that both sides have closed, and that has nothing left to read.
     Finished {
+        peer: SocketAddr,
         /// Whether the task has yet to see `ECONNRESET`.
         is_reset: bool,
     },
@@ -60,13 +64,16 @@ impl InetSocket {
         let sock = &socket.sock;
         let fd = raw.duplicate()?;
         let settings = Settings::read(socket, &fd, raw)?;
-        let [local, peer] = addresses(socket)?;
+        let [mut local, peer] = addresses(socket)?;
 
         let error: i32 = sock.get("sk_err")?;
         let role = match (socket.kind, socket.state) {
             (libc::SOCK_DGRAM, state) => Role::Udp { peer: (state == ESTABLISHED).then_some(peer) },
             (_, CLOSED) if sock.get::<u8>("sk_shutdown")? == BOTH_WAYS => {
-                Role::Finished { is_reset: error == libc::ECONNRESET }
+                // The socket has given up its port, but still shows it.
+                local.set_port(u16::from_be(socket.read_as("inet_sock")?.get("inet_sport")?));
+                require(peer.port() != 0 || error == 0, Unsupported::SocketFeature("sk_err"))?;
+                Role::Finished { peer, is_reset: error == libc::ECONNRESET }
             }
             (_, SYN_SENT) => Role::Connecting { peer, sequence: tcp::initial_sequence(socket)? },
             (_, CLOSED) => Role::Unconnected,
@@ -87,18 +94,20 @@ impl InetSocket {
             }
             _ => require_unset(sock, &["sk_shutdown", "sk_ack_backlog"])?,
         }
-        Ok(Self { local, role, settings, buffers: needs_buffers.then_some(socket.buffers()?) })
+        let shares_port = sock.is_set("sk_reuseport_cb")? || sock.is_set("__sk_common.skc_reuseport")?;
+        Ok(Self { local, role, shares_port, settings, buffers: needs_buffers.then_some(socket.buffers()?) })
     }
 
     pub(super) fn stage(&self) -> Stage {
         match self.role {
             Role::Listener { .. } => Stage::Listeners,
+            Role::Finished { .. } => Stage::FinishedConnections,
             Role::Connection(_) => Stage::Connections,
             _ => Stage::First,
         }
     }
 
-    pub(super) fn create(&self, fd: i32, script: &mut Script) -> Result<()> {
+    pub(super) fn create(&self, fd: i32, spare_fd: i32, script: &mut Script) -> Result<()> {
         let family = if self.local.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
         let kind = if matches!(self.role, Role::Udp { .. }) { libc::SOCK_DGRAM } else { libc::SOCK_STREAM };
         call!(script, socket(family, kind | libc::SOCK_NONBLOCK, 0)).returning(fd);
@@ -114,21 +123,20 @@ impl InetSocket {
             return resize_buffers(fd, sizes, script);
         }
 
-        if let Role::Finished { is_reset } = self.role {
-            if is_reset {
-                tcp::reset(fd, self.local, script);
+        if let Role::Finished { peer, is_reset } = self.role {
+            if peer.port() != 0 {
+                tcp::reset(fd, [self.local, peer], spare_fd, script)?;
+            }
+            if !is_reset {
+                call!(script, getsockopt(fd, libc::SOL_SOCKET, libc::SO_ERROR, [0_u32], [4_u32]));
             }
             call!(script, shutdown(fd, libc::SHUT_RDWR)).tolerating(libc::ENOTCONN);
             return Ok(());
         }
 
-        // The task may have shared a port, and changed its options since.
-        call!(script, setsockopt(fd, libc::SOL_SOCKET, libc::SO_REUSEADDR, [1_u32], size_of::<u32>()));
         if self.local.port() != 0 || !self.local.ip().is_unspecified() {
-            let local = encode(self.local);
-            call!(script, bind(fd, &local[..], local.len()));
+            self.bind(fd, script)?;
         }
-
         if let Role::Listener { backlog } = self.role {
             call!(script, listen(fd, backlog));
         } else if let Role::Udp { peer: Some(peer) } = self.role {
@@ -136,6 +144,22 @@ impl InetSocket {
             call!(script, connect(fd, &peer[..], peer.len()));
         }
         Ok(())
+    }
+
+    /// The task may have changed the options that once allowed this.
+    fn bind(&self, fd: i32, script: &mut Script) -> Result<()> {
+        const FREEBIND: (i32, i32) = (libc::IPPROTO_IP, libc::IP_FREEBIND);
+        let set = |(level, number): (i32, i32), is_on: bool, script: &mut Script| {
+            call!(script, setsockopt(fd, level, number, [u32::from(is_on)], size_of::<u32>()));
+        };
+
+        set((libc::SOL_SOCKET, libc::SO_REUSEADDR), true, script);
+        set((libc::SOL_SOCKET, libc::SO_REUSEPORT), self.shares_port, script);
+        set(FREEBIND, true, script);
+        let local = encode(self.local);
+        call!(script, bind(fd, &local[..], local.len()));
+        set(FREEBIND, false, script);
+        self.settings.set_options(fd, |option| option == FREEBIND, script)
     }
 
     /// Lets a connection send, now that a peer inside the task exists too. `spare_fd` is the lowest free one.

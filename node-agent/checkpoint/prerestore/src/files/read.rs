@@ -215,10 +215,14 @@ impl RawFile<'_> {
             return Ok(Kind::Socket(Box::new(socket)));
         }
 
+        require(!self.has_lease()?, Unsupported::Lock)?;
         let key = [self.file.get("f_path.mnt")?, self.file.get("f_path.dentry")?];
         let linked =
             self.survey.resolver.resolve(key, || self.process.proc_path(format_args!("fd/{}", self.fd)))?;
         let name = match &linked {
+            Linked::Unnamed(file) if file.directory.is_none() && self.is_uncounted_writer()? => {
+                return Ok(Kind::Plain(Object::Memfd(file.inode())));
+            }
             Linked::Unnamed(file) => {
                 let is_linkable =
                     file.directory.is_some() && self.process.threads[0].handle.is_linkable(self.fd)?;
@@ -274,6 +278,21 @@ impl RawFile<'_> {
         let file = OpenFile { flags: self.flags()?, position, recipient: self.recipient()?, object };
         self.survey.resolver.budget.charge((&file, &pipe))?;
         Ok(Found { file, pipe, may_be_locked: self.inode.is_set("i_flctx")? })
+    }
+
+    fn is_uncounted_writer(&self) -> io::Result<bool> {
+        const FMODE_WRITE: u32 = 1 << 1;
+        const FMODE_WRITER: u32 = 1 << 16;
+        Ok(self.file.get::<u32>("f_mode")? & (FMODE_WRITE | FMODE_WRITER) == FMODE_WRITE)
+    }
+
+    /// Also finds one that is being broken, which `/proc` shows as unlocked.
+    fn has_lease(&self) -> io::Result<bool> {
+        if !self.inode.is_set("i_flctx")? {
+            return Ok(false);
+        }
+        let locks = self.inode.follow("i_flctx", "file_lock_context")?;
+        Ok(locks.get::<u64>("flc_lease.next")? != locks.address_of("flc_lease")?)
     }
 
     /// Returns `None` for a process that has exited, or a single thread (`PIDFD_THREAD`, which is `O_EXCL`).

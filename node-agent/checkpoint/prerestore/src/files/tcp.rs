@@ -3,7 +3,7 @@
 //! Repair mode knows only established connections. One that is closing is restored as it was before its
 //! FINs, and then sends or receives them again.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 
 use checkpoint_fixups::sockets::is_within_task;
@@ -19,6 +19,7 @@ use serde_bytes::ByteBuf;
 
 use super::inet::encode;
 use super::read::Survey;
+use super::segment::{FIN_AND_ACK, RESET, Segment};
 use super::socket::{ESTABLISHED, RawSocket, peek, send, unread_bytes};
 use crate::error::{Error, Result, Unsupported, require};
 use crate::script::{Script, call};
@@ -156,9 +157,7 @@ impl Connection {
 
         // Without a handshake, the socket would settle for segments of 536 bytes.
         set(fd, TCP_MAXSEG, [self.negotiated.segment_bytes.clamp(88, 32767)], script);
-        let [local, peer] = [local, self.peer].map(encode);
-        call!(script, bind(fd, &local[..], local.len()));
-        call!(script, connect(fd, &peer[..], peer.len()));
+        connect_in_repair(fd, [local, self.peer], script);
         self.negotiated.restore(fd, script);
 
         send(fd, &incoming.unread, script);
@@ -211,43 +210,21 @@ impl Connection {
             let is_on = [u32::from(!route.is_empty())];
             call!(script, setsockopt(fd, libc::SOL_SOCKET, libc::SO_DONTROUTE, is_on, size_of_val(&is_on)));
         };
-        let packet = self.fin_packet(local)?;
-        let to = encode(SocketAddr::new(local.ip().to_canonical(), 0));
+        let scale = self.negotiated.window_scales.map_or(0, |[peer, _]| peer.min(14));
+        let fin = Segment {
+            from: self.peer,
+            to: local,
+            sequence: self.incoming.end,
+            acknowledged: self.outgoing.start,
+            flags: FIN_AND_ACK,
+            window: u16::try_from(self.window[1] >> scale).unwrap_or(u16::MAX),
+        };
 
         set_route(VIA_RESERVED_ADDRESS, script);
-        call!(script, socket(libc::AF_INET, libc::SOCK_RAW, libc::IPPROTO_RAW)).returning(spare_fd);
         // A duplicate is acknowledged at once, which cancels the delayed ACK.
-        for _ in 0..2 {
-            call!(script, sendto(spare_fd, &packet[..], packet.len(), 0, &to[..], to.len()));
-        }
-        call!(script, close(spare_fd));
-
+        fin.send(2, spare_fd, script)?;
         set_route(&[], script);
         Ok(())
-    }
-
-    /// Builds the peer's FIN (RFC 791, RFC 9293). The kernel completes the IP header.
-    fn fin_packet(&self, local: SocketAddr) -> Result<Vec<u8>> {
-        const TCP: u8 = 6;
-        const HEADER_BYTES: u8 = 20;
-        const FIN_AND_ACK: u8 = 0x11;
-
-        let (IpAddr::V4(from), IpAddr::V4(to)) = (self.peer.ip().to_canonical(), local.ip().to_canonical())
-        else {
-            return Err(Error::Invalid("address"));
-        };
-        let addresses = [from.octets(), to.octets()].concat();
-        let scale = self.negotiated.window_scales.map_or(0, |[peer, _]| peer.min(14));
-        let window = u16::try_from(self.window[1] >> scale).unwrap_or(u16::MAX);
-
-        let mut tcp = [self.peer.port(), local.port()].map(u16::to_be_bytes).concat();
-        tcp.extend([self.incoming.end, self.outgoing.start].map(u32::to_be_bytes).concat());
-        tcp.extend([HEADER_BYTES << 2, FIN_AND_ACK]);
-        tcp.extend(window.to_be_bytes());
-        tcp.extend(checksum(&[&addresses[..], &[0, TCP, 0, HEADER_BYTES], &tcp].concat()).to_be_bytes());
-        tcp.extend([0, 0]);
-
-        Ok([&[0x45, 0, 0, 0, 0, 0, 0, 0, u8::MAX, TCP, 0, 0][..], &addresses, &tcp].concat())
     }
 }
 
@@ -331,15 +308,28 @@ pub(super) fn connect(fd: i32, peer: SocketAddr, sequence: u32, script: &mut Scr
     call!(script, connect(fd, &peer[..], peer.len())).tolerating(libc::EINPROGRESS);
 }
 
-/// Leaves `ECONNRESET` in a new socket, by dissolving a connection to nobody on this host.
-pub(super) fn reset(fd: i32, local: SocketAddr, script: &mut Script) {
-    const DISCARD_PORT: u16 = 9;
+/// Makes a new socket one whose peer has reset the connection. The peer sees nothing of it.
+pub(super) fn reset(
+    fd: i32,
+    [local, peer]: [SocketAddr; 2],
+    spare_fd: i32,
+    script: &mut Script,
+) -> Result<()> {
+    const TIMEOUT_MS: i32 = 1000;
 
-    let nobody = encode(SocketAddr::new(local.ip(), DISCARD_PORT));
     set(fd, TCP_REPAIR, [REPAIR_ON], script);
-    call!(script, connect(fd, &nobody[..], nobody.len()));
+    connect_in_repair(fd, [local, peer], script);
+    Segment { from: peer, to: local, sequence: 0, acknowledged: 0, flags: RESET, window: 0 }
+        .send(1, spare_fd, script)?;
+    call!(script, poll([fd.unsigned_abs(), 0], 1, TIMEOUT_MS)).returning(1);
     set(fd, TCP_REPAIR, [REPAIR_OFF], script);
-    call!(script, connect(fd, [libc::AF_UNSPEC.cast_unsigned()], size_of::<u32>()));
+    Ok(())
+}
+
+fn connect_in_repair(fd: i32, addresses: [SocketAddr; 2], script: &mut Script) {
+    let [local, peer] = addresses.map(encode);
+    call!(script, bind(fd, &local[..], local.len()));
+    call!(script, connect(fd, &peer[..], peer.len()));
 }
 
 /// Reads the last `length` bytes that the task has written. Only this needs the original in repair mode.
@@ -370,13 +360,4 @@ fn set<const N: usize>(fd: i32, option: i32, value: [u32; N], script: &mut Scrip
 /// Compares sequence numbers, which wrap around.
 fn earlier(one: u32, other: u32) -> u32 {
     if one.wrapping_sub(other).cast_signed() < 0 { one } else { other }
-}
-
-/// RFC 1071.
-fn checksum(bytes: &[u8]) -> u16 {
-    let sum = bytes.as_chunks().0.iter().fold(0_u16, |sum, word| {
-        let (sum, carry) = sum.overflowing_add(u16::from_be_bytes(*word));
-        sum + u16::from(carry)
-    });
-    !sum
 }

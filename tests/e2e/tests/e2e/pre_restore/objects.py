@@ -38,10 +38,35 @@ def connection_whose_peer_is_gone():
 
 def finished_connection():
     client, server = connection()
+    name = server.getsockname()
     server.shutdown(socket.SHUT_WR)
     client.close()
     yield
-    assert server.recv(1) == b''
+    assert server.recv(1) == b'' and server.getsockname() == name
+
+
+def options_cleared_after_bind():
+    IP_FREEBIND, address = 15, ('192.0.2.1', 7001)
+    listeners = [socket.socket(), socket.socket()]
+    options = [(socket.SOL_SOCKET, socket.SO_REUSEPORT), (socket.IPPROTO_IP, IP_FREEBIND)]
+    settings = [(listener, option) for listener in listeners for option in options]
+    for listener, option in settings:
+        listener.setsockopt(*option, 1)
+    for listener in listeners:
+        listener.bind(address)
+        listener.listen()
+    for listener, option in settings:
+        listener.setsockopt(*option, 0)
+    yield
+    assert not any(listener.getsockopt(*option) for listener, option in settings)
+
+
+def executable_memfd():
+    fd = os.memfd_create('true', 0)
+    os.write(fd, b'#!/bin/sh\n')
+    with mmap.mmap(fd, 0):
+        yield
+        assert os.waitpid(os.posix_spawn(f'/proc/self/fd/{fd}', ['true'], {}), 0)[1] == 0
 
 
 def shared_port():
@@ -319,6 +344,8 @@ cases = [
     signals(),
     io_signal_without_the_right(),
     locked_and_mapped_file(),
+    options_cleared_after_bind(),
+    executable_memfd(),
     reset_connection(),
     unanswered_connection(),
     fired_watches(),

@@ -1,4 +1,4 @@
-import tempfile
+import fcntl, subprocess, tempfile
 from socket import AF_INET, AF_UNIX, SOCK_DGRAM
 
 os.chdir('/tmp')
@@ -13,6 +13,16 @@ with socket.create_server('relative.sock', family=AF_UNIX):
 with socket.socket(AF_INET, SOCK_DGRAM) as member:
     member.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, bytes([239, 1, 1, 1, 127, 0, 0, 1]))
     pause('mc_list')
+
+signal.signal(signal.SIGIO, signal.SIG_IGN)
+with open('leased', 'w') as leased:
+    fcntl.fcntl(leased, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+    assert libc.open(b'leased', os.O_WRONLY | os.O_NONBLOCK) == -1
+    pause('leases')
+
+with subprocess.Popen('echo 3 >/proc/self/loginuid; echo; read end', shell=True, stdin=-1, stdout=-1) as login:
+    login.stdout.readline()
+    pause('login')
 
 files = [tempfile.TemporaryFile() for _ in range(150)]
 pause('limit of open files')
