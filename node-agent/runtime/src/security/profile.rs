@@ -99,41 +99,10 @@ const ALLOWED_SOCKET_FAMILIES: [u32; 5] = [1, 2, 10, 16, 17];
 
 /// The options of `prctl` and the commands of `fcntl` that migration accounts for. Pre-restore's
 /// `syscalls.txt` has their names.
-const PRCTL_OPTIONS: [u32; 34] = [
-    1,
-    2,
-    3,
-    4,
-    7,
-    8,
-    13,
-    15,
-    16,
-    21,
-    22,
-    23,
-    24,
-    25,
-    27,
-    28,
-    29,
-    30,
-    34,
-    35,
-    36,
-    37,
-    38,
-    39,
-    40,
-    41,
-    42,
-    47,
-    52,
-    53,
-    66,
-    68,
-    0x4155_5856,
-    0x5961_6d61,
+#[rustfmt::skip]
+const PRCTL_OPTIONS: [u32; 35] = [
+    1, 2, 3, 4, 7, 8, 13, 15, 16, 21, 22, 23, 24, 25, 27, 28, 29, 30, 34, 35, 36, 37, 38, 39, 40, 41, 42, 47,
+    52, 53, 66, 67, 68, 0x4155_5856, 0x5961_6d61,
 ];
 const FCNTL_COMMANDS: [u32; 28] = [
     0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 15, 16, 17, 36, 37, 38, 1024, 1025, 1027, 1028, 1030, 1031, 1032,

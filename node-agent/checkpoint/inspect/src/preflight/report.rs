@@ -340,7 +340,10 @@ impl Blocker {
     /// Returns whether a pre-restore can migrate the task in spite of this.
     #[must_use]
     pub fn only_blocks_criu(&self) -> bool {
-        matches!(self, Self::OverLimit { .. } | Self::LongFreeze { .. } | Self::Zombies { .. })
+        match self {
+            Self::InContainer { blocker, .. } => blocker.only_blocks_criu(),
+            _ => matches!(self, Self::OverLimit { .. } | Self::LongFreeze { .. } | Self::Zombies { .. }),
+        }
     }
 
     /// Returns whether `later`, from a subsequent preflight scan, is the same migration blocker. Ignores

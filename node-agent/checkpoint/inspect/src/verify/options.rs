@@ -117,7 +117,6 @@ const GROUPS: [OptionGroup; 11] = [
     OptionGroup { level: IPPROTO_TCP, applies: |socket| socket.is_tcp() && socket.listens, options: &[
         ("TCP_MAXSEG", 2, &[536]), ("TCP_DEFER_ACCEPT", 9, OFF), ("TCP_WINDOW_CLAMP", 10, OFF), ("TCP_FASTOPEN", 23, OFF),
         ("TCP_SAVE_SYN", 27, OFF), ("TCP_FASTOPEN_NO_COOKIE", 34, OFF),
-        ("TCP_FASTOPEN_CONNECT", 30, OFF),
     ] },
     OptionGroup { level: IPPROTO_UDP, applies: |socket| socket.is_ip() && socket.protocol == IPPROTO_UDP, options: &[
         ("UDP_CORK", 1, OFF), ("UDP_NO_CHECK6_TX", 101, OFF), ("UDP_NO_CHECK6_RX", 102, OFF), ("UDP_SEGMENT", 103, OFF),
@@ -300,16 +299,20 @@ mod tests {
         (IPPROTO_IP, &[4, 5, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48], "detected"),
         (IPPROTO_IPV6, &[6, 20, 21, 27, 28, 42, 43, 44, 45, 46, 47, 48, 57], "detected"),
         (IPPROTO_IPV6, &[24, 30, 32, 50, 70, 72], "about IPv6 routes, and a task has only its loopback"),
-        (IPPROTO_IPV6, &[78], "another name for IP_FREEBIND"),
+        (IPPROTO_IPV6, &[1, 78], "they change the family, and IP_FREEBIND"),
         (IPPROTO_TCP, &[13, 14, 31, 32, 38, 39, 40], "congestion control; keys and kTLS are detected"),
-        (IPPROTO_TCP, &[12, 17, 21, 22, 33], "momentary, obsolete, for repair mode, or a Fast Open key"),
+        (
+            IPPROTO_TCP,
+            &[12, 17, 21, 22, 30, 33],
+            "momentary, obsolete, for repair mode, or a hint for Fast Open",
+        ),
     ];
 
     #[test]
     fn every_option_of_the_kernel_is_accounted_for() {
         const NOBODY: u32 = 65534;
         const REFUSALS: [i32; 4] = [libc::ENOPROTOOPT, libc::EOPNOTSUPP, libc::EPERM, libc::EACCES];
-        rustix::thread::set_thread_uid(rustix::thread::Uid::from_raw(NOBODY)).unwrap();
+        let _is_not_root = rustix::thread::set_thread_uid(rustix::thread::Uid::from_raw(NOBODY));
 
         // The sandbox refuses higher numbers of the first level.
         let levels = [

@@ -47,6 +47,7 @@ enum Role {
     Connection(Connection),
     /// A connection that both sides have closed, and that has nothing left to read.
     Finished {
+        /// Has no port if there never was a connection, so that the socket can try again.
         peer: SocketAddr,
         /// Whether the task has yet to see `ECONNRESET`.
         is_reset: bool,
@@ -64,7 +65,7 @@ impl InetSocket {
         let sock = &socket.sock;
         let fd = raw.duplicate()?;
         let settings = Settings::read(socket, &fd, raw)?;
-        let [mut local, peer] = addresses(socket)?;
+        let [mut local, mut peer] = addresses(socket)?;
 
         let error: i32 = sock.get("sk_err")?;
         let role = match (socket.kind, socket.state) {
@@ -72,6 +73,9 @@ impl InetSocket {
             (_, CLOSED) if sock.get::<u8>("sk_shutdown")? == BOTH_WAYS => {
                 // The socket has given up its port, but still shows it.
                 local.set_port(u16::from_be(socket.read_as("inet_sock")?.get("inet_sport")?));
+                if tcp::was_refused(socket)? {
+                    peer.set_port(0);
+                }
                 require(peer.port() != 0 || error == 0, Unsupported::SocketFeature("sk_err"))?;
                 Role::Finished { peer, is_reset: error == libc::ECONNRESET }
             }

@@ -297,6 +297,12 @@ pub(super) fn initial_sequence(socket: &RawSocket) -> Result<u32> {
     Ok(sequence)
 }
 
+pub(super) fn was_refused(socket: &RawSocket) -> Result<bool> {
+    const SS_CONNECTING: u32 = 2;
+    let state: u32 = socket.sock.follow("sk_socket", "socket")?.get("state")?;
+    Ok(state == SS_CONNECTING && !socket.read_as("tcp_sock")?.is_set("bytes_acked")?)
+}
+
 /// Sends a SYN that the peer takes for a repetition of the original's.
 pub(super) fn connect(fd: i32, peer: SocketAddr, sequence: u32, script: &mut Script) {
     set(fd, TCP_REPAIR, [REPAIR_ON], script);
@@ -323,6 +329,8 @@ pub(super) fn reset(
         .send(1, spare_fd, script)?;
     call!(script, poll([fd.unsigned_abs(), 0], 1, TIMEOUT_MS)).returning(1);
     set(fd, TCP_REPAIR, [REPAIR_OFF], script);
+    // Another container may have a listener on this port.
+    call!(script, setsockopt(fd, libc::SOL_SOCKET, libc::SO_REUSEADDR, [1_u32], size_of::<u32>()));
     Ok(())
 }
 

@@ -45,6 +45,14 @@ def finished_connection():
     assert server.recv(1) == b'' and server.getsockname() == name
 
 
+def refused_connection():
+    client, address = socket.socket(), ('127.0.0.1', 7002)
+    client.settimeout(30)
+    assert client.connect_ex(address) == errno.ECONNREFUSED
+    yield
+    assert client.connect_ex(address) not in (0, errno.EISCONN)
+
+
 def options_cleared_after_bind():
     IP_FREEBIND, address = 15, ('192.0.2.1', 7001)
     listeners = [socket.socket(), socket.socket()]
@@ -346,6 +354,7 @@ cases = [
     locked_and_mapped_file(),
     options_cleared_after_bind(),
     executable_memfd(),
+    refused_connection(),
     reset_connection(),
     unanswered_connection(),
     fired_watches(),
