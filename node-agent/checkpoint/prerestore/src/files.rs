@@ -7,6 +7,7 @@ mod events;
 mod inet;
 mod inotify;
 mod locks;
+mod option_cache;
 mod pipes;
 mod read;
 mod segment;

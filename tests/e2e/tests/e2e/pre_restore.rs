@@ -27,6 +27,13 @@ fn kernel_objects_survive() -> Result<()> {
 }
 
 #[test]
+fn each_connection_keeps_its_own_options() -> Result<()> {
+    with_script("pre-options", include_str!("pre_restore/options.py"), |cluster| {
+        migrate_and_verify(cluster, 1)
+    })
+}
+
+#[test]
 fn task_may_change_until_the_freeze() -> Result<()> {
     with_script("pre-churn", include_str!("pre_restore/churn.py"), |cluster| {
         migrate_and_verify(cluster, migration_count(4)?)

@@ -171,11 +171,22 @@ impl<'a> Socket<'a> {
 
     /// Returns the options that a new socket needs to become like this one, in order.
     pub fn options(&self) -> Vec<SocketOption> {
+        self.options_like(&[], &[])
+    }
+
+    /// Like [`Self::options`], but takes those that are named in `same` from another socket's result.
+    pub fn options_like(&self, other: &[SocketOption], same: &[&str]) -> Vec<SocketOption> {
         let mut options = Vec::new();
         for group in all_groups().filter(|group| (group.applies)(self)) {
-            for ((_, number, _), value) in unusual(self.fd, group) {
-                let value = value.into_iter().flat_map(i32::to_ne_bytes).collect();
-                options.push(SocketOption { level: group.level, number, value });
+            for &spec @ (name, number, _) in group.options {
+                if same.contains(&name) {
+                    options.extend(
+                        other.iter().find(|one| (one.level, one.number) == (group.level, number)).cloned(),
+                    );
+                } else if let Some(value) = unusual(self.fd, group.level, spec) {
+                    let value = value.into_iter().flat_map(i32::to_ne_bytes).collect();
+                    options.push(SocketOption { level: group.level, number, value });
+                }
             }
         }
 
@@ -225,16 +236,16 @@ pub(super) fn record(socket: &Socket<'_>, subject: FactSubject, side: Side, into
 }
 
 fn record_group(fd: BorrowedFd<'_>, group: &OptionGroup, subject: FactSubject, into: &mut Snapshot) {
-    for ((name, ..), value) in unusual(fd, group) {
-        into.record(Row::SocketOptions, subject, name, join_values(value));
+    for &spec @ (name, ..) in group.options {
+        if let Some(value) = unusual(fd, group.level, spec) {
+            into.record(Row::SocketOptions, subject, name, join_values(value));
+        }
     }
 }
 
-/// Reads the options that aren't at their defaults. An error means that the socket or the kernel lacks one.
-fn unusual(fd: BorrowedFd<'_>, group: &OptionGroup) -> impl Iterator<Item = (OptionSpec, Vec<i32>)> {
-    let values =
-        group.options.iter().filter_map(move |&spec| Some((spec, read(fd, group.level, spec).ok()?)));
-    values.filter(|((_, _, usual), value)| value != usual)
+/// Reads an option, unless it is at its default, or the socket or the kernel lacks it.
+fn unusual(fd: BorrowedFd<'_>, level: i32, spec @ (_, _, usual): OptionSpec) -> Option<Vec<i32>> {
+    read(fd, level, spec).ok().filter(|value| value != usual)
 }
 
 /// Reapplies a socket option, unless CRIU has already restored it.

@@ -18,6 +18,7 @@ use super::events::{EventFile, EventKind};
 use super::inet::{self, InetSocket};
 use super::inotify::Inotify;
 use super::locks::Lock;
+use super::option_cache::OptionCache;
 use super::pipes::Pipe;
 use super::socket::RawSocket;
 use super::unix::{self, UnixSocket};
@@ -44,6 +45,7 @@ pub(super) struct Survey<'a> {
     pidfds: BTreeMap<Id, OwnedFd>,
     /// Counts the inotify watches.
     pub(super) watches: AtomicUsize,
+    pub(super) option_cache: OptionCache,
     loopback: &'a Loopback,
 }
 
@@ -133,6 +135,7 @@ impl<'a> Survey<'a> {
             homes: Vec::new(),
             pidfds: BTreeMap::new(),
             watches: AtomicUsize::new(0),
+            option_cache: OptionCache::default(),
             loopback,
         };
         for process in container.0.values() {

@@ -88,14 +88,18 @@ impl Settings {
         )?;
 
         let may_listen_later = *state == CLOSED && !sock.is_set("sk_shutdown")?;
-        let options = Socket {
+        let handle = Socket {
             fd: fd.as_fd(),
             family: *family,
             kind: *kind,
             protocol: *protocol,
             listens: *state == LISTENING || may_listen_later,
-        }
-        .options();
+        };
+        let options = if *protocol == IPPROTO_TCP && *state == ESTABLISHED {
+            raw.survey.option_cache.options(&handle, socket)?
+        } else {
+            handle.options()
+        };
         if let Some(&SocketOption { level, number, .. }) =
             options.iter().find(|option| !option.is_unprivileged())
         {
