@@ -120,17 +120,18 @@ fn files() -> Value {
     })
 }
 
-fn sockets() -> [Value; 6] {
+fn sockets() -> [Value; 7] {
     let settings = json!({ "owner": owner(), "options": [{ "level": 1, "number": 2, "value": [1] }] });
     let actor = json!({ "process": 1, "identity": { "user": 1, "group": 1, "supplementary_groups": [] } });
-    let unix = |address: Option<&str>, role| json!({ "Unix": { "kind": 1, "address": address, "role": role, "settings": settings, "shutdown": 0 } });
-    let link = |peer: u32| json!({ "Connected": { "peer": peer, "maker": actor, "unread": "u" } });
+    let unix = |address: Option<&str>, role| json!({ "Unix": { "kind": 1, "address": address, "role": role, "queue": ["u"], "settings": settings, "shutdown": 0 } });
+    let link = |peer: u32| json!({ "Connected": { "peer": peer, "maker": actor } });
     let inet = |role| json!({ "Inet": { "local": "127.0.0.1:1", "role": role, "shares_port": true, "settings": settings, "buffers": [1, 1] } });
     let address = Some("\x01\0/s\0");
     [
         unix(address, json!({ "Unconnected": { "file": owner(), "listener": [actor, 1] } })),
         unix(address, link(2)),
         unix(None, link(1)),
+unix(None, json!({ "Client": { "server": 0 } })),
         inet(json!({ "Finished": { "peer": "127.0.0.1:2", "is_reset": false } })),
         inet(json!({ "Listener": { "backlog": 1 } })),
         inet(json!({ "Connection": {

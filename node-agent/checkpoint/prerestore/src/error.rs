@@ -119,6 +119,8 @@ pub enum Unsupported {
     TcpState(u8),
     #[error("this kind of Unix connection")]
     UnixConnection,
+    #[error("unread Unix messages that are empty or large, or have credentials or a named sender")]
+    UnixMessage,
 }
 
 impl From<Unsupported> for Error {

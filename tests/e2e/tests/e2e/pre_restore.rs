@@ -251,11 +251,11 @@ fn criu_takes_over_at_any_point() -> Result<()> {
 
 #[test]
 fn task_is_not_shown_as_frozen_after_a_fallback() -> Result<()> {
-    /// Only the freeze finds the datagram, and it takes long for the sockets.
+    /// Only the freeze finds the large datagram, and it takes long for the sockets.
     const SCRIPT: &str = "
 sockets = [socket.socket() for _ in range(900)]
 pair = socket.socketpair(type=socket.SOCK_DGRAM)
-pair[0].send(b'x')
+pair[0].send(bytes(99999))
 pause('ready')
 ";
 
@@ -363,9 +363,9 @@ fn groups_are_pre_restored_and_checkpoints_are_not() -> Result<()> {
 
 #[test]
 fn frozen_group_does_not_wait_for_a_fallback() -> Result<()> {
-    /// Only the freeze finds an unread datagram.
+    /// Only the freeze finds a large unread datagram.
     const SCRIPT: &str =
-        "pair = socket.socketpair(type=socket.SOCK_DGRAM); pair[0].send(b'x'); pause('ready')\n";
+        "pair = socket.socketpair(type=socket.SOCK_DGRAM); pair[0].send(bytes(99999)); pause('ready')\n";
     let manifest = script_manifest(SCRIPT).replace("type: service", "replicas: 2");
 
     with_cluster("pre-group", TWO_NODES, |cluster| {

@@ -7,12 +7,21 @@ use dray_e2e::soak::Soak;
 
 #[test]
 fn migrations_with_random_faults() -> Result<()> {
+    soak("soak", "auto")
+}
+
+#[test]
+fn criu_migrations_with_random_faults() -> Result<()> {
+    soak("soak-criu", "criu")
+}
+
+fn soak(name: &'static str, engine: &str) -> Result<()> {
     let soak = Soak {
-        name: "soak",
+        name,
         first_seed: 1,
         migrations: short_or_full(3, 12),
-        engine: "criu".into(),
-        output_dir: repository().join("target/soak"),
+        engine: engine.into(),
+        output_dir: repository().join("target").join(name),
     };
     let tally = soak.run(&mut |_| {})?;
     println!("{}\n{}", tally.table(), tally.summary());

@@ -1,6 +1,8 @@
 //! Unix sockets (unix(7)). Each is made again by the calls, the process and the user that first made it,
 //! so that addresses and `SO_PEERCRED` stay the same.
 
+mod queue;
+
 use std::ffi::{CStr, OsStr};
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,11 +17,9 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, fstat, openat2};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
+use self::queue::Queue;
 use super::read::RawFile;
-use super::socket::{
-    BUFFER_BYTES_MAX, LISTENING, RawSocket, SO_BUF_LOCK, Settings, require_unset, resize_buffers, send,
-    unread_bytes,
-};
+use super::socket::{LISTENING, RawSocket, SO_BUF_LOCK, Settings, require_unset, resize_buffers};
 use super::tables::{Place, Tables};
 use super::{FileId, Object, OpenFile};
 use crate::Id;
@@ -33,6 +33,7 @@ pub(super) struct UnixSocket {
     /// A `struct sockaddr_un`. An accepted connection has its listener's.
     address: Option<ByteBuf>,
     role: Role,
+    queue: Queue,
     settings: Settings,
     /// Set if the task has chosen a size.
     buffers: Option<[u32; 2]>,
@@ -48,6 +49,8 @@ enum Role {
         listener: Option<(Actor, u32)>,
     },
     Connected(Link),
+/// A datagram socket without a name that sends to one with a name, as for syslog(3).
+Client { server: FileId },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -56,7 +59,6 @@ struct Link {
     peer: Option<FileId>,
     /// Who made the other end.
     maker: Actor,
-    unread: ByteBuf,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,14 +80,15 @@ struct End<'a> {
     link: &'a Link,
 }
 
-/// Refuses datagram clients, such as those of syslog(3), and relative paths.
+/// Refuses datagram clients that have a name or no server, and relative paths.
 pub(super) fn check_features(socket: &RawSocket) -> Result<()> {
     let unix = socket.read_as("unix_sock")?;
-    if socket.kind == libc::SOCK_DGRAM && unix.is_set("peer")? {
-        require(socket.sock.is_set("sk_peer_cred")?, Unsupported::UnixConnection)?;
-    }
+    if is_client(socket, &unix)? {
+let has_server = unix.follow("peer", "sock")?.is_set("sk_socket")?;
+require(has_server && !unix.is_set("addr")?, Unsupported::UnixConnection)?;
+}
 
-    if let Some(address) = address(&unix)?
+if let Some(address) = address(&unix)?
         && let Some(path) = path_of(&address)
     {
         let path = Path::new(OsStr::from_bytes(path.to_bytes()));
@@ -96,6 +99,9 @@ pub(super) fn check_features(socket: &RawSocket) -> Result<()> {
 
 /// Fails if a connection couldn't be made again.
 pub(super) fn check_connections(files: &[OpenFile]) -> Result<()> {
+for file in files {
+if let Object::Unix(socket) = &file.object && let Role::Client { server } = socket.role { server_address(server, files)?; }
+}
     (0..files.len()).filter_map(|id| End::of(id, files)).try_for_each(|end| end.origin(files).map(drop))
 }
 
@@ -111,20 +117,19 @@ impl UnixSocket {
         let fd = raw.duplicate()?;
         let settings = Settings::read(socket, &fd, raw)?;
         let address = address(&unix)?;
-        let is_connected = unix.is_set("peer")?;
-        // Boundaries and senders of messages would be lost.
-        if !is_connected || socket.kind != libc::SOCK_STREAM || rustix::net::sockopt::socket_passcred(&fd)? {
-            require_unset(&socket.sock, &["sk_receive_queue.qlen"])?;
-        }
+        let queue = Queue::read(socket, &unix, &fd)?;
 
-        let role = if is_connected {
-            Role::Connected(Link {
+let role = if is_client(socket, &unix)? {
+Role::Client { server: peer(&unix, raw)?.ok_or(Unsupported::UnixConnection)? }
+} else if unix.is_set("peer")? {
+Role::Connected(Link {
                 peer: peer(&unix, raw)?,
                 maker: Actor::read(socket, &fd, raw)?,
-                unread: unread_bytes(&fd)?.into(),
+                
             })
         } else {
-            let file =
+            require(queue.is_empty() || address.is_some(), Unsupported::UnixMessage)?;
+let file =
                 address.as_ref().and_then(|address| path_of(address)).map(|path| bound_file(path, &fd, raw));
             let listener = if socket.state == LISTENING {
                 Some((Actor::read(socket, &fd, raw)?, socket.backlog()?))
@@ -136,22 +141,25 @@ impl UnixSocket {
         Ok(Self {
             kind: socket.kind,
             address,
-            role,
-            settings,
-            buffers: socket.has_chosen_buffers()?.then_some(socket.buffers()?),
+            role, queue, settings, buffers: socket.has_chosen_buffers()?.then_some(socket.buffers()?),
             shutdown: socket.sock.get("sk_shutdown")?,
         })
     }
 
     pub(super) fn is_connection(&self) -> bool {
-        matches!(self.role, Role::Connected(_))
+        matches!(self.role, Role::Connected(_) | Role::Client { .. })
     }
 
     /// Creates and settles the socket, and its peer.
     pub(super) fn create(&self, id: FileId, files: &[OpenFile], tables: &mut Tables<'_>) -> Result<()> {
         match &self.role {
             Role::Connected(link) => End { id, socket: self, link }.create(files, tables),
-            Role::Unconnected { file, listener } => {
+            Role::Client { server } => {
+let place = self.open_towards(server_address(*server, files)?, tables);
+tables.deliver(id, place);
+Ok(())
+}
+Role::Unconnected { file, listener } => {
                 if let Some((actor, _)) = listener {
                     actor.visit(tables.script);
                 }
@@ -162,6 +170,11 @@ impl UnixSocket {
                     call!(tables.script, listen(place.fd, *backlog));
                     Identity::ROOT.assume(tables.script);
                 }
+if let Some(address) = &self.address && !self.queue.is_empty() {
+let sender = self.open_towards(address, tables);
+self.queue.restore(sender, tables.script);
+tables.release(sender);
+}
                 tables.deliver(id, place);
                 Ok(())
             }
@@ -191,6 +204,12 @@ impl UnixSocket {
         call!(tables.script, socket(libc::AF_UNIX, self.kind | libc::SOCK_NONBLOCK, 0)).returning(fd);
         tables.park(fd)
     }
+
+fn open_towards(&self, address: &[u8], tables: &mut Tables<'_>) -> Place {
+let place = self.open(tables);
+call!(tables.script, connect(place.fd, address, address.len()));
+place
+}
 
     fn bind(&self, fd: i32, file: Option<Owner>, script: &mut Script) {
         let Some(address) = &self.address else { return };
@@ -252,19 +271,8 @@ impl<'a> End<'a> {
         };
 
         for (end, other) in ends.iter().zip(places.iter().rev()) {
-            if let Some(End { link, .. }) = end
-                && !link.unread.is_empty()
-            {
-                tables.script.switch_to(other.process);
-                tables.script.push(Step::ResizeBuffers {
-                    fd: other.fd,
-                    send_bytes: BUFFER_BYTES_MAX,
-                    receive_bytes: 0,
-                });
-                send(other.fd, &link.unread, tables.script);
-            }
-        }
-        for (end, place) in ends.into_iter().zip(places) {
+            if let Some(end) = end { end.socket.queue.restore(*other, tables.script); } }
+for (end, place) in ends.into_iter().zip(places) {
             match end {
                 Some(end) => tables.deliver(end.id, place),
                 None => tables.release(place),
@@ -326,6 +334,17 @@ impl Actor {
     fn visit(&self, script: &mut Script) {
         script.switch_to(self.process);
     }
+}
+
+/// Only socketpair(2) gives a datagram socket its peer's credentials.
+fn is_client(socket: &RawSocket, unix: &KernelStruct) -> Result<bool> {
+Ok(socket.kind == libc::SOCK_DGRAM && unix.is_set("peer")? && !socket.sock.is_set("sk_peer_cred")?)
+}
+
+fn server_address(server: FileId, files: &[OpenFile]) -> Result<&[u8]> {
+if let Some(OpenFile { object: Object::Unix(socket), .. }) = files.get(server)
+&& let UnixSocket { address: Some(address), role: Role::Unconnected { .. }, .. } = &**socket { return Ok(address); }
+Err(Unsupported::UnixConnection.into())
 }
 
 fn accept(listener: FileId, tables: &mut Tables<'_>) -> Place {

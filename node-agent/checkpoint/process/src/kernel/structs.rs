@@ -9,10 +9,10 @@ use crate::vmas::btf::layout::{self, Layout, Member};
 
 /// The structs that can be read. The whole BTF would take megabytes of memory.
 const STRUCTS: &str = "\
-    bpf_prog cred dentry epitem eventfd_ctx eventpoll fdtable file files_struct fs_struct \
-    fsnotify_group fsnotify_mark_connector group_info hrtimer_clock_base file_lock_context inet_sock inode \
+    bpf_prog cred dentry epitem eventfd_ctx eventpoll fdtable file file_lock_context files_struct fs_struct \
+    fsnotify_group fsnotify_mark_connector group_info hrtimer_clock_base inet_sock inode \
     inotify_inode_mark ip_options_rcu ipc_namespace ipv6_pinfo k_itimer kioctx kioctx_table \
-    mm_struct nsproxy pid seccomp_filter sighand_struct signal_struct sigqueue sock \
+    mm_struct nsproxy pid seccomp_filter sighand_struct signal_struct sigqueue sk_buff sock \
     sock_fprog_kern sock_reuseport socket super_block task_exec_state task_struct tcp_sock timerfd_ctx \
     unix_address unix_sock uts_namespace";
 

@@ -53,6 +53,21 @@ def refused_connection():
     assert client.connect_ex(address) not in (0, errno.EISCONN)
 
 
+def unix_messages():
+    client, server = (socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) for _ in range(2))
+    server.bind('/tmp/datagrams')
+    client.connect('/tmp/datagrams')
+    pairs = [(client, server), *(socket.socketpair(type=kind) for kind in (socket.SOCK_DGRAM, socket.SOCK_SEQPACKET))]
+    messages = [os.urandom(length) for length in (1, 3000, 20)]
+    for sender, _ in pairs:
+        for message in messages:
+            sender.send(message)
+    yield
+    for sender, receiver in pairs:
+        sender.send(b'new')
+        assert [receiver.recv(9999) for _ in range(4)] == [*messages, b'new']
+
+
 def options_cleared_after_bind():
     IP_FREEBIND, address = 15, ('192.0.2.1', 7001)
     listeners = [socket.socket(), socket.socket()]
@@ -355,6 +370,7 @@ cases = [
     options_cleared_after_bind(),
     executable_memfd(),
     refused_connection(),
+    unix_messages(),
     reset_connection(),
     unanswered_connection(),
     fired_watches(),

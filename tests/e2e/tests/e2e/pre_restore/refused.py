@@ -5,6 +5,7 @@ os.chdir('/tmp')
 with socket.socket(AF_UNIX, SOCK_DGRAM) as log, socket.socket(AF_UNIX, SOCK_DGRAM) as client:
     log.bind('/tmp/log')
     client.connect('/tmp/log')
+    log.close()
     pause('Unix connection')
 
 with socket.create_server('relative.sock', family=AF_UNIX):
