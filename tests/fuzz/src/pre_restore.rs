@@ -131,7 +131,7 @@ fn sockets() -> [Value; 7] {
         unix(address, json!({ "Unconnected": { "file": owner(), "listener": [actor, 1] } })),
         unix(address, link(2)),
         unix(None, link(1)),
-unix(None, json!({ "Client": { "server": 0 } })),
+        unix(None, json!({ "Client": { "server": 0 } })),
         inet(json!({ "Finished": { "peer": "127.0.0.1:2", "is_reset": false } })),
         inet(json!({ "Listener": { "backlog": 1 } })),
         inet(json!({ "Connection": {

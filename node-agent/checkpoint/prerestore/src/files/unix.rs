@@ -49,8 +49,10 @@ enum Role {
         listener: Option<(Actor, u32)>,
     },
     Connected(Link),
-/// A datagram socket without a name that sends to one with a name, as for syslog(3).
-Client { server: FileId },
+    /// A datagram socket without a name that sends to one with a name, as for syslog(3).
+    Client {
+        server: FileId,
+    },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -84,11 +86,11 @@ struct End<'a> {
 pub(super) fn check_features(socket: &RawSocket) -> Result<()> {
     let unix = socket.read_as("unix_sock")?;
     if is_client(socket, &unix)? {
-let has_server = unix.follow("peer", "sock")?.is_set("sk_socket")?;
-require(has_server && !unix.is_set("addr")?, Unsupported::UnixConnection)?;
-}
+        let has_server = unix.follow("peer", "sock")?.is_set("sk_socket")?;
+        require(has_server && !unix.is_set("addr")?, Unsupported::UnixConnection)?;
+    }
 
-if let Some(address) = address(&unix)?
+    if let Some(address) = address(&unix)?
         && let Some(path) = path_of(&address)
     {
         let path = Path::new(OsStr::from_bytes(path.to_bytes()));
@@ -99,9 +101,13 @@ if let Some(address) = address(&unix)?
 
 /// Fails if a connection couldn't be made again.
 pub(super) fn check_connections(files: &[OpenFile]) -> Result<()> {
-for file in files {
-if let Object::Unix(socket) = &file.object && let Role::Client { server } = socket.role { server_address(server, files)?; }
-}
+    for file in files {
+        if let Object::Unix(socket) = &file.object
+            && let Role::Client { server } = socket.role
+        {
+            server_address(server, files)?;
+        }
+    }
     (0..files.len()).filter_map(|id| End::of(id, files)).try_for_each(|end| end.origin(files).map(drop))
 }
 
@@ -119,17 +125,13 @@ impl UnixSocket {
         let address = address(&unix)?;
         let queue = Queue::read(socket, &unix, &fd)?;
 
-let role = if is_client(socket, &unix)? {
-Role::Client { server: peer(&unix, raw)?.ok_or(Unsupported::UnixConnection)? }
-} else if unix.is_set("peer")? {
-Role::Connected(Link {
-                peer: peer(&unix, raw)?,
-                maker: Actor::read(socket, &fd, raw)?,
-                
-            })
+        let role = if is_client(socket, &unix)? {
+            Role::Client { server: peer(&unix, raw)?.ok_or(Unsupported::UnixConnection)? }
+        } else if unix.is_set("peer")? {
+            Role::Connected(Link { peer: peer(&unix, raw)?, maker: Actor::read(socket, &fd, raw)? })
         } else {
             require(queue.is_empty() || address.is_some(), Unsupported::UnixMessage)?;
-let file =
+            let file =
                 address.as_ref().and_then(|address| path_of(address)).map(|path| bound_file(path, &fd, raw));
             let listener = if socket.state == LISTENING {
                 Some((Actor::read(socket, &fd, raw)?, socket.backlog()?))
@@ -141,7 +143,10 @@ let file =
         Ok(Self {
             kind: socket.kind,
             address,
-            role, queue, settings, buffers: socket.has_chosen_buffers()?.then_some(socket.buffers()?),
+            role,
+            queue,
+            settings,
+            buffers: socket.has_chosen_buffers()?.then_some(socket.buffers()?),
             shutdown: socket.sock.get("sk_shutdown")?,
         })
     }
@@ -155,11 +160,11 @@ let file =
         match &self.role {
             Role::Connected(link) => End { id, socket: self, link }.create(files, tables),
             Role::Client { server } => {
-let place = self.open_towards(server_address(*server, files)?, tables);
-tables.deliver(id, place);
-Ok(())
-}
-Role::Unconnected { file, listener } => {
+                let place = self.open_towards(server_address(*server, files)?, tables);
+                tables.deliver(id, place);
+                Ok(())
+            }
+            Role::Unconnected { file, listener } => {
                 if let Some((actor, _)) = listener {
                     actor.visit(tables.script);
                 }
@@ -170,11 +175,13 @@ Role::Unconnected { file, listener } => {
                     call!(tables.script, listen(place.fd, *backlog));
                     Identity::ROOT.assume(tables.script);
                 }
-if let Some(address) = &self.address && !self.queue.is_empty() {
-let sender = self.open_towards(address, tables);
-self.queue.restore(sender, tables.script);
-tables.release(sender);
-}
+                if let Some(address) = &self.address
+                    && !self.queue.is_empty()
+                {
+                    let sender = self.open_towards(address, tables);
+                    self.queue.restore(sender, tables.script);
+                    tables.release(sender);
+                }
                 tables.deliver(id, place);
                 Ok(())
             }
@@ -205,11 +212,11 @@ tables.release(sender);
         tables.park(fd)
     }
 
-fn open_towards(&self, address: &[u8], tables: &mut Tables<'_>) -> Place {
-let place = self.open(tables);
-call!(tables.script, connect(place.fd, address, address.len()));
-place
-}
+    fn open_towards(&self, address: &[u8], tables: &mut Tables<'_>) -> Place {
+        let place = self.open(tables);
+        call!(tables.script, connect(place.fd, address, address.len()));
+        place
+    }
 
     fn bind(&self, fd: i32, file: Option<Owner>, script: &mut Script) {
         let Some(address) = &self.address else { return };
@@ -271,8 +278,11 @@ impl<'a> End<'a> {
         };
 
         for (end, other) in ends.iter().zip(places.iter().rev()) {
-            if let Some(end) = end { end.socket.queue.restore(*other, tables.script); } }
-for (end, place) in ends.into_iter().zip(places) {
+            if let Some(end) = end {
+                end.socket.queue.restore(*other, tables.script);
+            }
+        }
+        for (end, place) in ends.into_iter().zip(places) {
             match end {
                 Some(end) => tables.deliver(end.id, place),
                 None => tables.release(place),
@@ -338,13 +348,16 @@ impl Actor {
 
 /// Only socketpair(2) gives a datagram socket its peer's credentials.
 fn is_client(socket: &RawSocket, unix: &KernelStruct) -> Result<bool> {
-Ok(socket.kind == libc::SOCK_DGRAM && unix.is_set("peer")? && !socket.sock.is_set("sk_peer_cred")?)
+    Ok(socket.kind == libc::SOCK_DGRAM && unix.is_set("peer")? && !socket.sock.is_set("sk_peer_cred")?)
 }
 
 fn server_address(server: FileId, files: &[OpenFile]) -> Result<&[u8]> {
-if let Some(OpenFile { object: Object::Unix(socket), .. }) = files.get(server)
-&& let UnixSocket { address: Some(address), role: Role::Unconnected { .. }, .. } = &**socket { return Ok(address); }
-Err(Unsupported::UnixConnection.into())
+    if let Some(OpenFile { object: Object::Unix(socket), .. }) = files.get(server)
+        && let UnixSocket { address: Some(address), role: Role::Unconnected { .. }, .. } = &**socket
+    {
+        return Ok(address);
+    }
+    Err(Unsupported::UnixConnection.into())
 }
 
 fn accept(listener: FileId, tables: &mut Tables<'_>) -> Place {
