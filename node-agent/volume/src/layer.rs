@@ -176,7 +176,8 @@ impl LayerDisk {
     /// # Errors
     /// Fails if the disk is full.
     pub fn preallocate(&self) -> Result<(), MountError> {
-        let room_bytes = 2 * (self.used_bytes()? >> 20 << 20);
+        // ext4 reuses freed blocks only after a commit, and sets 2 MiB aside for each CPU.
+        let room_bytes = 4 * (self.used_bytes()? >> 20 << 20);
         Ok(self.allocate((PREALLOCATED_BYTES_MIN + room_bytes).min(PREALLOCATED_BYTES_MAX))?)
     }
 

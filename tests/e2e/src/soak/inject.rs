@@ -8,6 +8,7 @@ use crate::link::BandwidthLimit;
 use crate::process::{self, StoppedProcess};
 use crate::wait;
 use anyhow::{Result, ensure};
+use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
 /// Maximum time for a migration to reach the planned failpoint.
@@ -47,6 +48,10 @@ impl<'a> FaultInjection<'a> {
         source: &'a str,
         target: &'a str,
     ) -> Result<FaultInjection<'a>> {
+        if matches!(step.fault, SoakFault::FullDisk) {
+            wait_for_preallocation(cluster, target)?;
+        }
+
         let failpoint = match step.trigger {
             FaultTrigger::At(point) => {
                 let node = if point.is_on_source() { source } else { target };
@@ -189,4 +194,19 @@ impl<'a> FaultInjection<'a> {
 fn kill_all(pids: &[i32]) -> Result<bool> {
     pids.iter().try_for_each(|pid| process::kill_and_wait(*pid))?;
     Ok(!pids.is_empty())
+}
+
+/// A new container that keeps writing survives a full disk only once its agent has measured it.
+fn wait_for_preallocation(cluster: &Cluster, node: &str) -> Result<()> {
+    const PREALLOCATED_BYTES: u64 = 32 << 20;
+
+    let task = cluster.task("load-0")?;
+    if task.node != node {
+        return Ok(());
+    }
+
+    let image = cluster.data_dir(node)?.join(format!("containers/load-0@{}/writable/image", task.epoch));
+    wait::until("room for the writable layer", Duration::from_secs(60), || {
+        Ok((image.metadata()?.blocks() * 512 >= PREALLOCATED_BYTES).then_some(()))
+    })
 }
