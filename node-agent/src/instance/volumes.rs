@@ -21,7 +21,7 @@ use dray_model::VolumeDir;
 use dray_model::assignment::{TaskAssignment, VolumeAssignment};
 use dray_model::ids::InstanceId;
 use dray_model::spec::VolumeMount;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -396,10 +396,16 @@ fn instances(dir: &Path) -> Result<Vec<InstanceId>> {
     Ok(entries(dir)?.into_iter().filter_map(|(name, _)| name.parse().ok()).collect())
 }
 
+/// Releases the volumes of all other instances. A previous agent may have died after deleting their containers.
+pub(crate) fn close_volumes_except(machine: &Machine, existing: &BTreeSet<InstanceId>) -> Result<()> {
+    let linked = instances(&machine.config.run_dir.join("volumes"))?;
+    linked.iter().filter(|id| !existing.contains(id)).try_for_each(|id| close_volumes(machine, id))
+}
+
 /// Thaws any volume filesystems that a previous agent process left frozen.
 pub(crate) fn thaw_all(machine: &Machine) -> Result<()> {
     for id in instances(&machine.config.run_dir.join("volumes"))? {
-        for local in volumes(machine, &id)?.values().filter(|local| local.image().exists()) {
+        for local in volumes(machine, &id)?.values().filter(|local| local.is_mounted()) {
             volume::thaw(&local.mount_point())?;
         }
     }

@@ -6,7 +6,7 @@
 
 use super::ActionContext;
 use crate::handle::NodeMessage;
-use crate::instance::{active_containers, exit_cause, find, instance_of, runtime_id};
+use crate::instance::{active_containers, close_volumes_except, exit_cause, find, instance_of, runtime_id};
 use crate::lifecycle::{exit_info, kill_sidecars, observe_containers, recover_pause, watch, watch_sidecars};
 use crate::machine::Machine;
 use crate::probe::task_health;
@@ -44,8 +44,13 @@ pub(crate) async fn adopt(parts: &ActionContext, assignment: &Assignment) -> Res
         }
     }
     let instances = join_all(ids.iter().map(|id| inspect(parts, id, assignment))).await;
-    let observed = ObservedState { instances: ids.into_iter().zip(instances).collect() };
+    let observed = ObservedState { instances: ids.iter().cloned().zip(instances).collect() };
     sweep_links(&parts.lifecycle.machine, &observed).await;
+    if let Err(error) =
+        parts.lifecycle.machine.blocking(move |machine| close_volumes_except(machine, &ids)).await
+    {
+        tracing::warn!("failed to release the volumes of removed containers: {error:#}");
+    }
     Ok(observed)
 }
 

@@ -407,3 +407,21 @@ fn read_only_host_path_exposes_only_world_readable_files() -> Result<()> {
         Ok(())
     })
 }
+
+#[test]
+fn restarted_agent_releases_the_volume_of_a_removed_container() -> Result<()> {
+    with_cluster("stale-link", TWO_NODES, |cluster| {
+        // An agent leaves these if it dies between deleting a container and releasing its volume.
+        let volume = cluster.data_dir("node-1")?.join("volumes/gone-0.data.1");
+        let links = format!("/proc/{}/root/run/dray/volumes/gone-0@1", cluster.pid("node-1")?);
+        std::fs::create_dir_all(&volume)?;
+        std::fs::create_dir_all(&links)?;
+        std::os::unix::fs::symlink(&volume, format!("{links}/data"))?;
+
+        cluster.kill("node-1")?;
+        cluster.up()?;
+        wait::until("the volume to be released", Duration::from_secs(30), || {
+            Ok((!volume.exists()).then_some(()))
+        })
+    })
+}
