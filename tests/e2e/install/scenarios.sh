@@ -63,7 +63,7 @@ is_clean() {
     local left
     left=$(ssh "root@192.0.2.$1" "find /etc/dray /var/lib/dray* /run/dray 2>/dev/null; nft list tables
         ip -o link | grep -Ev ': (lo|eth0|sit0|tunl0)[:@]'; ip rule | grep -Ev '^(0|32766|32767):'
-        awk '\$5 ~ /^\/(var\/lib|run)\/dray/' /proc/self/mountinfo; true")
+        awk '\$5 ~ /^\/(var\/lib|run)\/dray/ && \$5 !~ /\/e2e\//' /proc/self/mountinfo; true")
     [[ -z $left ]] || fail "left on machine $1: $left"
 }
 

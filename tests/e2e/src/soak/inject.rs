@@ -22,8 +22,8 @@ const ENOUGH_MEMORY_BYTES: u64 = 256 << 20;
 enum Undo {
     /// Drop a guard.
     Drop { _what: Box<dyn std::any::Any> },
-    /// Restart the killed daemons.
-    RestartDaemons,
+    /// Start a killed daemon.
+    Start(String),
     /// Raise the memory limit again, in case the task survived on the target.
     RestoreMemoryLimit,
     /// Uncordon the drained node.
@@ -140,7 +140,7 @@ impl<'a> FaultInjection<'a> {
 
     fn kill(&mut self, daemon: &str) -> Result<bool> {
         self.cluster.kill(daemon)?;
-        self.undo.push(Undo::RestartDaemons);
+        self.undo.push(Undo::Start(daemon.to_owned()));
         Ok(true)
     }
 
@@ -180,7 +180,8 @@ impl<'a> FaultInjection<'a> {
         for undo in std::mem::take(&mut self.undo) {
             match undo {
                 Undo::Drop { .. } => {}
-                Undo::RestartDaemons => self.cluster.up()?,
+                // `local up` would rewrite the configuration, without thick volumes.
+                Undo::Start(daemon) => drop(self.cluster.ctl(&["local", "start", &daemon])?),
                 Undo::RestoreMemoryLimit => {
                     self.cluster.limit_memory(self.target, &self.step.task, ENOUGH_MEMORY_BYTES)?;
                 }
