@@ -9,7 +9,7 @@ use super::Stage;
 use super::read::RawFile;
 use super::socket::{
     BUFFER_BYTES_MAX, CLOSED, ESTABLISHED, LISTENING, RawSocket, SO_BUF_LOCK, Settings, require_unset,
-    resize_buffers,
+    resize_buffers, set_flag,
 };
 use super::tcp::{self, Connection, SYN_SENT};
 use crate::error::{Result, Unsupported, require};
@@ -153,16 +153,12 @@ impl InetSocket {
     /// The task may have changed the options that once allowed this.
     fn bind(&self, fd: i32, script: &mut Script) -> Result<()> {
         const FREEBIND: (i32, i32) = (libc::IPPROTO_IP, libc::IP_FREEBIND);
-        let set = |(level, number): (i32, i32), is_on: bool, script: &mut Script| {
-            call!(script, setsockopt(fd, level, number, [u32::from(is_on)], size_of::<u32>()));
-        };
-
-        set((libc::SOL_SOCKET, libc::SO_REUSEADDR), true, script);
-        set((libc::SOL_SOCKET, libc::SO_REUSEPORT), self.shares_port, script);
-        set(FREEBIND, true, script);
+        set_flag(fd, (libc::SOL_SOCKET, libc::SO_REUSEADDR), true, script);
+        set_flag(fd, (libc::SOL_SOCKET, libc::SO_REUSEPORT), self.shares_port, script);
+        set_flag(fd, FREEBIND, true, script);
         let local = encode(self.local);
         call!(script, bind(fd, &local[..], local.len()));
-        set(FREEBIND, false, script);
+        set_flag(fd, FREEBIND, false, script);
         self.settings.set_options(fd, |option| option == FREEBIND, script)
     }
 

@@ -145,6 +145,10 @@ pub(super) fn unread_bytes(socket: &OwnedFd) -> Result<Vec<u8>> {
     Ok(data)
 }
 
+pub(super) fn set_flag(fd: i32, (level, number): (i32, i32), is_on: bool, script: &mut Script) {
+    call!(script, setsockopt(fd, level, number, [u32::from(is_on)], size_of::<u32>()));
+}
+
 pub(super) fn send(fd: i32, data: &[u8], script: &mut Script) {
     for chunk in data.chunks(CHUNK_BYTES) {
         call!(script, sendto(fd, chunk, chunk.len(), libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL))

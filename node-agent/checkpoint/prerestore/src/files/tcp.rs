@@ -20,7 +20,7 @@ use serde_bytes::ByteBuf;
 use super::inet::encode;
 use super::read::Survey;
 use super::segment::{FIN_AND_ACK, RESET, Segment};
-use super::socket::{ESTABLISHED, RawSocket, peek, send, unread_bytes};
+use super::socket::{ESTABLISHED, RawSocket, peek, send, set_flag, unread_bytes};
 use crate::error::{Error, Result, Unsupported, require};
 use crate::script::{Script, call};
 
@@ -207,8 +207,7 @@ impl Connection {
         let set_route = |route: &[u8], script: &mut Script| {
             call!(script, setsockopt(fd, libc::IPPROTO_IP, libc::IP_OPTIONS, route, route.len()));
             // This also drops the cached route.
-            let is_on = [u32::from(!route.is_empty())];
-            call!(script, setsockopt(fd, libc::SOL_SOCKET, libc::SO_DONTROUTE, is_on, size_of_val(&is_on)));
+            set_flag(fd, (libc::SOL_SOCKET, libc::SO_DONTROUTE), !route.is_empty(), script);
         };
         let scale = self.negotiated.window_scales.map_or(0, |[peer, _]| peer.min(14));
         let fin = Segment {
@@ -330,7 +329,7 @@ pub(super) fn reset(
     call!(script, poll([fd.unsigned_abs(), 0], 1, TIMEOUT_MS)).returning(1);
     set(fd, TCP_REPAIR, [REPAIR_OFF], script);
     // Another container may have a listener on this port.
-    call!(script, setsockopt(fd, libc::SOL_SOCKET, libc::SO_REUSEADDR, [1_u32], size_of::<u32>()));
+    set_flag(fd, (libc::SOL_SOCKET, libc::SO_REUSEADDR), true, script);
     Ok(())
 }
 
