@@ -383,7 +383,7 @@ pub(crate) fn discard(machine: &Machine, dir: &VolumeDir) -> Result<()> {
 
 /// The task instance that uses a volume, if any.
 pub(super) fn user(machine: &Machine, local: &LocalVolume) -> Result<Option<InstanceId>> {
-    for id in instances(&machine.config.run_dir.join("volumes"))? {
+    for id in linked_instances(machine)? {
         if volumes(machine, &id)?.values().any(|other| other == local) {
             return Ok(Some(id));
         }
@@ -396,15 +396,20 @@ fn instances(dir: &Path) -> Result<Vec<InstanceId>> {
     Ok(entries(dir)?.into_iter().filter_map(|(name, _)| name.parse().ok()).collect())
 }
 
+/// Lists the instances that have a [`links_dir`].
+fn linked_instances(machine: &Machine) -> Result<Vec<InstanceId>> {
+    instances(&machine.config.run_dir.join("volumes"))
+}
+
 /// Releases the volumes of all other instances. A previous agent may have died after deleting their containers.
 pub(crate) fn close_volumes_except(machine: &Machine, existing: &BTreeSet<InstanceId>) -> Result<()> {
-    let linked = instances(&machine.config.run_dir.join("volumes"))?;
+    let linked = linked_instances(machine)?;
     linked.iter().filter(|id| !existing.contains(id)).try_for_each(|id| close_volumes(machine, id))
 }
 
 /// Thaws any volume filesystems that a previous agent process left frozen.
 pub(crate) fn thaw_all(machine: &Machine) -> Result<()> {
-    for id in instances(&machine.config.run_dir.join("volumes"))? {
+    for id in linked_instances(machine)? {
         for local in volumes(machine, &id)?.values().filter(|local| local.is_mounted()) {
             volume::thaw(&local.mount_point())?;
         }
