@@ -44,7 +44,31 @@ pub(crate) struct VdsoThread {
     pub(crate) tid: i32,
     /// Whether a signal has stopped the thread, so that it must not run.
     pub(crate) is_stopped: bool,
-    vdso: Range<u64>,
+    vdso: VdsoCode,
+}
+
+/// The code that a call into the vDSO passes through.
+#[derive(Debug, Clone)]
+pub struct VdsoCode {
+    current: Range<u64>,
+    /// The vDSO that the process started with. After a change of kernel, it jumps to the current one.
+    original: Range<u64>,
+}
+
+impl VdsoCode {
+    /// Finds the code of a thread's process, by the thread's host ID.
+    pub fn of(tid: i32) -> io::Result<Self> {
+        let current = KernelThread::get(tid)?.vdso()?;
+        let auxv = Process::new(tid).and_then(|process| process.auxv()).map_err(io::Error::other)?;
+        let start = auxv.get(&libc::AT_SYSINFO_EHDR).copied().unwrap_or_default();
+
+        Ok(Self { original: start..start.saturating_add(current.end - current.start), current })
+    }
+
+    /// Returns whether a thread at this address is in the middle of such a call.
+    pub fn contains(&self, address: u64) -> bool {
+        self.current.contains(&address) || self.original.contains(&address)
+    }
 }
 
 /// Searches the stacks of frozen processes, whose registers CRIU hasn't changed yet.
@@ -69,12 +93,11 @@ pub fn handler_returns(pids: &[i32]) -> io::Result<HandlerReturns> {
 }
 
 fn handler_returns_of(pid: i32, budget_bytes: &mut u64) -> io::Result<BTreeSet<u64>> {
-    let leader = KernelThread::get(pid)?;
-    let mut handlers = leader.handler_flags()?;
+    let mut handlers = KernelThread::get(pid)?.handler_flags()?;
     handlers.retain(|signal, _| !FAULTS.contains(signal));
     let all_use_signal_stack = handlers.values().all(|flags| flags & libc::SA_ONSTACK != 0);
 
-    let vdso = leader.vdso()?;
+    let vdso = VdsoCode::of(pid)?;
     let mappings = mappings(pid)?;
     let memory = File::open(format!("/proc/{pid}/mem"))?;
 
@@ -95,32 +118,27 @@ fn handler_returns_of(pid: i32, budget_bytes: &mut u64) -> io::Result<BTreeSet<u
             let bytes = stack.end - stack.start;
             if bytes > STACK_BYTES_MAX.min(*budget_bytes) {
                 // What isn't searched may hold a frame.
-                addresses.extend(vdso.clone().next());
+                addresses.extend(vdso.current.clone().next());
                 break;
             }
             *budget_bytes -= bytes;
 
             let found = frames::search(&memory, stack)?;
             addresses.extend(
-                found.iter().map(|frame| frame.instruction_pointer).filter(|address| vdso.contains(address)),
+                found.iter().map(|frame| frame.instruction_pointer).filter(|address| vdso.contains(*address)),
             );
             let Some(first) = found.iter().rfind(|frame| frame.switches_stack) else { break };
             stack = used_stack(first.stack_pointer, tops, &mappings);
         }
     }
 
-    if !addresses.is_empty() && original_vdso(pid)? != Some(vdso.start) {
+    if !addresses.is_empty() && vdso.original != vdso.current {
         // CRIU omits the vDSO that it has added, so a checkpoint couldn't be restored anywhere.
         return Err(io::Error::other(
             "one may return into a vDSO that can't be dumped: try again later, or restart the task",
         ));
     }
     Ok(addresses)
-}
-
-fn original_vdso(pid: i32) -> io::Result<Option<u64>> {
-    let auxv = Process::new(pid).and_then(|process| process.auxv()).map_err(io::Error::other)?;
-    Ok(auxv.get(&libc::AT_SYSINFO_EHDR).copied())
 }
 
 fn mappings(pid: i32) -> io::Result<Vec<Range<u64>>> {
@@ -145,9 +163,8 @@ fn used_stack(pointer: u64, tops: [u64; 3], mappings: &[Range<u64>]) -> Range<u6
 
 /// Finds the threads of a frozen process that are inside the vDSO.
 pub(crate) fn threads_inside(pid: i32) -> io::Result<Vec<VdsoThread>> {
-    let leader = KernelThread::get(pid)?;
-    let is_stopped = leader.is_stopped()?;
-    let vdso = leader.vdso()?;
+    let is_stopped = KernelThread::get(pid)?.is_stopped()?;
+    let vdso = VdsoCode::of(pid)?;
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let inside = KernelThread::select(pid, |thread| Ok(is_inside(&vdso, thread, &memory)?.then_some(())))?;
 
@@ -163,11 +180,11 @@ pub(crate) fn stop_outside(mut threads: Vec<VdsoThread>, deadline: Instant) {
     }
 }
 
-fn is_inside(vdso: &Range<u64>, thread: KernelThread, memory: &File) -> io::Result<bool> {
-    Ok(vdso.contains(&thread.register("ip")?) || is_surely_in_handler(vdso, thread, memory).unwrap_or(false))
+fn is_inside(vdso: &VdsoCode, thread: KernelThread, memory: &File) -> io::Result<bool> {
+    Ok(vdso.contains(thread.register("ip")?) || is_surely_in_handler(vdso, thread, memory).unwrap_or(false))
 }
 
-fn is_surely_in_handler(vdso: &Range<u64>, thread: KernelThread, memory: &File) -> io::Result<bool> {
+fn is_surely_in_handler(vdso: &VdsoCode, thread: KernelThread, memory: &File) -> io::Result<bool> {
     let blocked = thread.blocked_signals()?;
     if blocked == 0 {
         return Ok(false);
@@ -176,7 +193,7 @@ fn is_surely_in_handler(vdso: &Range<u64>, thread: KernelThread, memory: &File) 
     let pointer = thread.register("sp")?;
     let frames = frames::search(memory, pointer..pointer.saturating_add(QUICK_SEARCH_BYTES))?;
 
-    Ok(frames.iter().any(|frame| vdso.contains(&frame.instruction_pointer) && frame.is_still_masked(blocked)))
+    Ok(frames.iter().any(|frame| vdso.contains(frame.instruction_pointer) && frame.is_still_masked(blocked)))
 }
 
 impl VdsoThread {
@@ -207,7 +224,7 @@ impl VdsoThread {
 #[cfg(test)]
 mod tests {
     use std::io::Read;
-    use std::process::{Command, Stdio};
+    use std::process::{Child, Command, Stdio};
 
     use nix::sys::signal::{Signal, kill};
     use nix::unistd::Pid;
@@ -222,9 +239,7 @@ while True: time.monotonic()";
 
     #[test]
     fn finds_a_handler_that_returns_into_the_vdso() {
-        let mut child = Command::new("python3").args(["-c", SPINNER]).stdout(Stdio::piped()).spawn().unwrap();
-        child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
-        let process = Process::new(child.id().cast_signed()).unwrap();
+        let (mut child, process) = start(SPINNER);
 
         // Each signal arrives inside or outside by chance.
         let mut outcomes = [false; 2];
@@ -236,6 +251,32 @@ while True: time.monotonic()";
 
         child.kill().unwrap();
         child.wait().unwrap();
+    }
+
+    /// Declares a page to be its original vDSO (`PR_SET_MM_MAP`), and calls pause(2) from there.
+    const IN_ORIGINAL: &str = "import ctypes, mmap, struct
+libc, page = ctypes.CDLL(None), mmap.mmap(-1, 4096, prot=7)
+address = ctypes.addressof(ctypes.c_char.from_buffer(page))
+page.write(bytes.fromhex('b8220000000f05c3') + struct.pack('4Q', 33, address, 0, 0))
+assert libc.prctl(35, 14, struct.pack('12Q2i', *range(address, address + 11), address + 8, 32, -1), 104, 0) == 0
+libc.alarm(120), print(flush=True), ctypes.CFUNCTYPE(None)(address)()";
+
+    #[test]
+    fn finds_a_thread_in_the_vdso_of_an_earlier_kernel() {
+        let (mut child, process) = start(IN_ORIGINAL);
+        signal_and_wait(&process, Signal::SIGCONT, 'S');
+
+        assert_eq!(threads_inside(process.pid).unwrap().len(), 1);
+
+        child.kill().unwrap();
+        child.wait().unwrap();
+    }
+
+    fn start(script: &str) -> (Child, Process) {
+        let mut child = Command::new("python3").args(["-c", script]).stdout(Stdio::piped()).spawn().unwrap();
+        child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        let process = Process::new(child.id().cast_signed()).unwrap();
+        (child, process)
     }
 
     fn signal_and_wait(process: &Process, signal: Signal, wanted: char) {

@@ -9,6 +9,7 @@ use std::io::{self, ErrorKind};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use checkpoint_fixups::vdso::VdsoCode;
 use checkpoint_memory::dirty::process::sharing_address_space;
 use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer};
 use checkpoint_process::kernel::KernelThread;
@@ -129,7 +130,7 @@ impl Stopper {
     /// A thread that a signal has stopped must not run. If any stays inside, the description refuses it.
     fn must_run_on(&self, tid: i32, registers: &Registers) -> bool {
         let is_running_vdso = |thread: KernelThread| {
-            Ok(thread.vdso()?.contains(&registers.instruction_pointer()) && !thread.is_stopped()?)
+            Ok(VdsoCode::of(tid)?.contains(registers.instruction_pointer()) && !thread.is_stopped()?)
         };
         self.vdso_deadline.is_some_and(|deadline| Instant::now() < deadline)
             && KernelThread::get(tid).and_then(is_running_vdso).unwrap_or(false)
