@@ -12,6 +12,7 @@ mod limits;
 mod node_info;
 mod ports;
 mod shares;
+pub(crate) mod volume_links;
 
 pub(crate) use config::{Config, Encryption};
 pub(crate) use criu::untested_criu_warning;
@@ -41,6 +42,7 @@ use std::path::Path;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, watch};
+use volume_links::VolumeLinks;
 
 /// Shared handle to the node's configuration, container runtime, cgroups, image store, CRIU and network.
 /// Cheap to clone.
@@ -58,6 +60,7 @@ pub(crate) struct Facilities {
     pub(crate) runtime: Runtime,
     pub(crate) cgroups: CgroupRoot,
     pub(crate) images: ImageStore,
+    pub(crate) volume_links: VolumeLinks,
     /// `None` if no usable CRIU is installed, in which case tasks can't migrate to or from this node.
     pub(crate) criu: Option<Criu>,
     network: OnceCell<(NodeAddressing, NodeNetwork)>,
@@ -127,6 +130,7 @@ impl Machine {
                 .with_reserve(limits.reserve.bytes),
             limits,
             criu,
+            volume_links: VolumeLinks::default(),
             network: OnceCell::default(),
             config,
         }));

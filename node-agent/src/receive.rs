@@ -23,6 +23,7 @@ mod restore;
 mod store;
 mod stream;
 mod unpack;
+mod volumes;
 
 pub(crate) use fetch::fetch;
 pub(crate) use filesystems::{mounts_to_take, why_devices_change};
@@ -30,7 +31,7 @@ pub(crate) use from_checkpoint::restore_checkpoint;
 pub(crate) use memory_stream::receive as receive_memory_stream;
 pub(crate) use migration::receive;
 pub(crate) use release::release;
-pub(crate) use requirements::{UnmetRequirement, check_requirements};
+pub(crate) use requirements::{UnmetRequirement, check_requirements, stored_volume_bytes};
 
 use crate::checkpoint::Checkpoints;
 use crate::handle::NodeHandle;

@@ -3,7 +3,7 @@
 use crate::machine::Machine;
 use agent_core::fence::PeerSilence;
 use anyhow::{Result, anyhow};
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use dray_linux::clock::boot_ms;
 use dray_model::NodeName;
 use dray_model::assignment::PeerNode;
@@ -12,7 +12,7 @@ use dray_proto::internal::ContactRequest;
 use dray_proto::internal::peer_service_client::PeerServiceClient;
 use dray_proto::tls::Peer;
 use std::fmt::Display;
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufWriter, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -86,6 +86,25 @@ pub(crate) fn stream_from_thread<T: Send + 'static>(
 /// `to`. Blocks while the channel is full.
 pub(crate) fn chunk_writer<M>(to: &mpsc::Sender<M>, message: fn(Bytes) -> M) -> impl Write {
     BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter { to, message })
+}
+
+/// Returns a reader of the chunks that `next` waits for. It has no end.
+pub(crate) fn chunk_reader(next: impl FnMut() -> Result<Bytes>) -> impl Read {
+    ChunkReader { next, chunk: Bytes::new() }
+}
+
+struct ChunkReader<F> {
+    next: F,
+    chunk: Bytes,
+}
+
+impl<F: FnMut() -> Result<Bytes>> Read for ChunkReader<F> {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        while self.chunk.is_empty() {
+            self.chunk = (self.next)().map_err(io::Error::other)?;
+        }
+        (&mut self.chunk).reader().read(to)
+    }
 }
 
 struct ChunkWriter<'a, M> {

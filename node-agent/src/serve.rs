@@ -258,7 +258,9 @@ impl PeerService for AgentService {
 
     async fn offer(&self, request: Request<OfferRequest>) -> RpcResult<OfferResponse> {
         require_node(&request)?;
-        offer::handle_offer(&self.machine, request.into_inner()).await.map(Response::new)
+        offer::handle_offer(&self.machine, self.node.assignment(), request.into_inner())
+            .await
+            .map(Response::new)
     }
 
     async fn check_container(

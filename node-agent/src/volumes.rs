@@ -14,8 +14,9 @@ mod snapshot;
 mod usage;
 
 use crate::handle::NodeHandle;
-use crate::instance::{local_volume, sweep_imports};
+use crate::instance::{LocalVolume, local_volume, sweep_imports};
 use crate::machine::Machine;
+use crate::machine::volume_links::SenderGuard;
 use dray_model::assignment::{Assignment, CheckpointAction, ReplicationOutcome};
 use dray_model::{TaskId, VolumeDir};
 use snapshot::SnapshotInput;
@@ -71,10 +72,14 @@ fn is_volume_in_transfer(volumes: &VolumeService, dir: &VolumeDir) -> bool {
     task.is_some_and(|task| is_in_transfer(&assignment, &task.task))
 }
 
-/// Prepares a local volume for a snapshot, tracking its writes if it is mounted.
-fn snapshot_input(volumes: &VolumeService, dir: &VolumeDir, sums: Vec<u64>) -> anyhow::Result<SnapshotInput> {
+/// Prepares a local volume for a snapshot. `track` is called if it is mounted.
+fn snapshot_input(
+    volumes: &VolumeService,
+    dir: &VolumeDir,
+    track: impl FnOnce(&LocalVolume) -> anyhow::Result<SenderGuard>,
+) -> anyhow::Result<SnapshotInput> {
     let local = local_volume(&volumes.machine, dir);
     local.finish_replication()?;
-    let source = local.is_mounted().then(|| local.track(&volumes.node)).transpose()?.map(Box::new);
-    Ok(SnapshotInput { image: local.image(), files: local.mount_point(), sums, source })
+    let source = local.is_mounted().then(|| track(&local)).transpose()?;
+    Ok(SnapshotInput { image: local.image(), files: local.mount_point(), source })
 }

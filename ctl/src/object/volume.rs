@@ -56,6 +56,10 @@ impl ApiObject for wire::Volume {
             ("Used by", used_by),
             ("Replica", replica_summary(self, now_ms)),
             ("Replication error", self.replication_error.clone()),
+            (
+                "Bases",
+                self.bases.iter().map(|base| base_summary(base, now_ms)).collect::<Vec<_>>().join("; "),
+            ),
             ("Created", timestamp_with_age(self.created_ms(), now_ms)),
         ]))
     }
@@ -106,5 +110,12 @@ fn replica_summary(volume: &wire::Volume, now_ms: u64) -> String {
         (true, _) => replicas,
         (false, true) => "none (failing)".into(),
         (false, false) => format!("{replicas} (failing)"),
+    }
+}
+
+fn base_summary(base: &wire::VolumeBase, now_ms: u64) -> String {
+    match base.unused_since.ms() {
+        0 => format!("{}, being updated", base.node),
+        ms => format!("{}, {} old", base.node, age(ms, now_ms)),
     }
 }

@@ -79,6 +79,7 @@ impl CheckpointWriter {
                 | Message::Round(_)
                 | Message::Carried(_)
                 | Message::Freezing(_)
+                | Message::Volume(_)
                 | Message::Missing(_),
             ) => Vec::new(),
             Some(Message::Memfd(_)) => bail!("a checkpoint stores memfds in CRIU's images"),

@@ -3,6 +3,7 @@
 use agent_core::identity::FileIdentity;
 use container_checkpoint::preflight::TargetRequirements;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// A task's requirements, sent from migration source to target: what its processes need, the usage that
 /// counts against the target's limits, and the numbers that its files must keep.
@@ -13,5 +14,7 @@ pub(crate) struct TaskDemand {
     pub(crate) needs: TargetRequirements,
     /// The usage of the largest writable layer among the task's containers.
     pub(crate) written_bytes: u64,
+    /// The part of the needed disk space that each volume occupies, by [`dray_model::VolumeDir::lineage`].
+    pub(crate) volume_bytes: BTreeMap<String, u64>,
     pub(crate) identity: FileIdentity,
 }

@@ -1,7 +1,7 @@
 //! The directories that a container writes to on this node's disk.
 
 use super::logs::log_trees;
-use super::volumes::volumes;
+use super::volumes::{LocalVolume, volumes};
 use super::{ContainerName, InstanceContainer, active_containers};
 use crate::machine::Machine;
 use crate::transfer::Archive;
@@ -10,7 +10,6 @@ use container_checkpoint::files::TreeSender;
 use container_runtime::Filesystem;
 use container_volume::LayerDisk;
 use dray_model::ids::InstanceId;
-use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 /// The directory with a container's writable layer and its mounts.
@@ -47,8 +46,7 @@ pub(crate) fn trees(machine: &Machine, id: &InstanceId) -> Result<Vec<(Archive, 
 
 /// Bytes of on-disk data that migrating the task instance would transfer, including volumes and logs.
 pub(crate) fn disk_bytes(machine: &Machine, id: &InstanceId) -> Result<u64> {
-    let images = volumes(machine, id)?.into_values().filter_map(|local| local.image().metadata().ok());
-    let mut bytes: u64 = images.map(|image| image.blocks() * 512).sum();
+    let mut bytes: u64 = volumes(machine, id)?.values().map(LocalVolume::stored_bytes).sum();
     for (archive, dir) in trees(machine, id)?.into_iter().chain(log_trees(machine, id)?) {
         let pending = TreeSender::open(&dir).and_then(|mut tree| tree.pending());
         let pending = pending.with_context(|| format!("failed to scan archive `{archive}`"))?;

@@ -8,10 +8,10 @@
 //!
 //! Only [`discard`] removes a complete volume, and only when the Raft log orders it.
 
+mod copy;
 pub(crate) mod fill;
 
 use crate::files::PathContext as _;
-use crate::handle::NodeHandle;
 use crate::machine::{Machine, any_loop_minor, private_dir};
 use anyhow::{Context as _, Result, bail, ensure};
 use container_runtime::{Mount, bind_exclusive, remove_tree};
@@ -40,6 +40,10 @@ impl LocalVolume {
         Self { dir, provisioning }
     }
 
+    pub(crate) fn dir_name(&self) -> Option<VolumeDir> {
+        volume_dir(&self.dir)
+    }
+
     /// Path of the volume's filesystem image. The file exists only once the volume is complete.
     pub(crate) fn image(&self) -> PathBuf {
         self.dir.join("image")
@@ -64,18 +68,6 @@ impl LocalVolume {
         volume::usage(&self.image(), &self.mount_point()).is_ok()
     }
 
-    /// Starts tracking writes to the mounted volume in order to copy it. If the tracking misses writes, this
-    /// is reported as a node event.
-    pub(crate) fn track(&self, node: &NodeHandle) -> Result<volume::BlockSender> {
-        let (node, name) = (node.clone(), self.dir.file_name().unwrap_or_default().display().to_string());
-        Ok(volume::BlockSender::open(&self.image(), &self.mount_point())?.on_gap(move |gap| {
-            let message = format!(
-                "write tracking failed for volume {name}, falling back to slow checksum comparison: {gap}"
-            );
-            node.warn(None, "VolumeTrackingGap", message);
-        }))
-    }
-
     /// Mounts the volume unless it is mounted. Its loop device gets the number `minor`, if that is free.
     fn mount(&self, minor: u32) -> Result<(), MountError> {
         if self.is_mounted() {
@@ -93,8 +85,7 @@ impl LocalVolume {
     /// interrupted while being applied to it.
     pub(crate) fn finish_replication(&self) -> Result<()> {
         if self.image().exists() && !self.is_mounted() {
-            // The size limit is 0 because no snapshot will be received.
-            drop(volume::LocalReplica::open(&self.dir, 0)?);
+            volume::recover_replica(&self.dir)?;
         }
         Ok(())
     }
@@ -102,6 +93,10 @@ impl LocalVolume {
     /// Prepares an empty directory for an incoming volume, removing leftovers of earlier attempts.
     pub(crate) fn clear(&self) -> Result<()> {
         self.remove()?;
+        self.create_dirs()
+    }
+
+    fn create_dirs(&self) -> Result<()> {
         private_dir(&self.dir)?;
         Ok(std::fs::create_dir_all(self.mount_point())?)
     }
@@ -150,11 +145,9 @@ pub(crate) fn attach_volume(image: &Path, minor: u32) -> Result<LoopDevice, Atta
     }
 }
 
-/// Returns the directory of a volume replica, creating it if necessary.
-pub(crate) fn ensure_replica_dir(machine: &Machine, dir: &VolumeDir) -> Result<PathBuf> {
-    let local = local_volume(machine, dir);
-    private_dir(&local.dir)?;
-    Ok(local.dir)
+/// Parses the name of a volume's directory.
+pub(crate) fn volume_dir(path: &Path) -> Option<VolumeDir> {
+    path.file_name()?.to_str()?.parse().ok()
 }
 
 /// Locates a volume on this node's disk.
@@ -245,7 +238,7 @@ pub(crate) fn open_volumes(
             VolumeContents::Local => open(&local, volume, machine.loop_minor(task.devices, index)),
             VolumeContents::InUse if local.is_mounted() => Ok(()),
             VolumeContents::InUse => Err(anyhow::anyhow!("volume is not mounted")),
-            VolumeContents::Incoming => local.clear(),
+            VolumeContents::Incoming => local.create_dirs(),
         };
         match opened.with_context(|| format!("failed to open volume {}/{}", task.task, volume.name)) {
             // The container doesn't mount this volume and can run without it, but the task can't migrate.
@@ -357,11 +350,15 @@ pub(crate) fn sweep_imports(machine: &Machine) -> Result<()> {
 }
 
 /// Unmounts and releases a task instance's volumes when the instance is removed. Partially received volumes
-/// are deleted.
-pub(crate) fn close_volumes(machine: &Machine, id: &InstanceId) -> Result<()> {
+/// are deleted, unless the cluster keeps them for another attempt.
+pub(crate) fn close_volumes(
+    machine: &Machine,
+    id: &InstanceId,
+    is_kept: impl Fn(&VolumeDir) -> bool,
+) -> Result<()> {
     for local in volumes(machine, id)?.into_values() {
-        volume::unmount(&local.mount_point())?;
-        if !local.exists() {
+        local.unmount(machine)?;
+        if !local.exists() && !local.dir_name().as_ref().is_some_and(&is_kept) {
             local.remove()?;
         }
         LoopDevice::remove_unused();
@@ -404,7 +401,7 @@ fn linked_instances(machine: &Machine) -> Result<Vec<InstanceId>> {
 /// Releases the volumes of all other instances. A previous agent may have died after deleting their containers.
 pub(crate) fn close_volumes_except(machine: &Machine, existing: &BTreeSet<InstanceId>) -> Result<()> {
     let linked = linked_instances(machine)?;
-    linked.iter().filter(|id| !existing.contains(id)).try_for_each(|id| close_volumes(machine, id))
+    linked.iter().filter(|id| !existing.contains(id)).try_for_each(|id| close_volumes(machine, id, |_| true))
 }
 
 /// Thaws any volume filesystems that a previous agent process left frozen.

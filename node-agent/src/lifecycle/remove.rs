@@ -54,6 +54,7 @@ pub(crate) async fn clear(lifecycle: &Lifecycle, id: &InstanceId, retention: Ret
     lifecycle.workers.wait(id).await;
     lifecycle.survivors.take(id);
     let secrets = lifecycle.secrets.clone();
+    let assignment = lifecycle.node.assignment();
     let delete_all = move |machine: &Machine, id: &InstanceId| {
         // Delete the main container last: a restarted agent finds the others through it.
         for member in list_containers(machine, id)?.iter().rev() {
@@ -61,7 +62,7 @@ pub(crate) async fn clear(lifecycle: &Lifecycle, id: &InstanceId, retention: Ret
         }
         if retention == Retention::Discard {
             secrets.remove(id)?;
-            close_volumes(machine, id)?;
+            close_volumes(machine, id, |dir| assignment.volumes.contains_key(dir))?;
             remove_container_list(machine, id)?;
         }
         Ok(())

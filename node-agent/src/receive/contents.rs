@@ -3,7 +3,7 @@
 //! processes.
 
 use super::unpack::ArchiveDestination;
-use crate::instance::{dump_dir, list_containers, volumes};
+use crate::instance::{dump_dir, list_containers};
 use crate::machine::Machine;
 use crate::transfer::{Archive, TreeChecksums};
 use anyhow::{Context as _, Result, bail, ensure};
@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 pub(super) fn verify(
     machine: &Machine,
     id: &InstanceId,
-    files: &BTreeMap<Archive, ArchiveDestination>,
+    files: &mut BTreeMap<Archive, ArchiveDestination>,
     expected: &TreeChecksums,
 ) -> Result<()> {
     for member in list_containers(machine, id)? {
@@ -30,16 +30,17 @@ pub(super) fn verify(
     if let Some(archive) = find_without_checksums(files.keys(), expected) {
         bail!("content verification failed: the source sent no checksums of archive `{archive}`");
     }
-    let locals = volumes(machine, id)?;
+
     for (name, source) in expected {
         let archive: Archive = name.parse()?;
-        let target = match (files.get(&archive), &archive) {
-            (Some(ArchiveDestination::Tree(tree)), _) => tree.checksums(&archive.label()),
-            (Some(ArchiveDestination::Blocks(_)), Archive::Blocks(volume)) if locals.contains_key(volume) => {
-                Checksums::of_image(&archive.label(), &locals[volume].incoming_image())
+        let target = match files.get_mut(&archive) {
+            Some(ArchiveDestination::Tree(tree)) => tree.checksums(&archive.label()),
+            Some(ArchiveDestination::Blocks(replica)) => {
+                replica.prepare_verification()?;
+                Checksums::of_image(&archive.label(), replica.path())
             }
             // With no checksums, every entry is reported as missing.
-            (Some(ArchiveDestination::Blocks(_)) | None, _) => Ok(Checksums::default()),
+            None => Ok(Checksums::default()),
         };
         let target = target.with_context(|| format!("failed to compute checksums of archive `{archive}`"))?;
         source.compare(&target)?;

@@ -1,20 +1,22 @@
 //! Creates an incoming task's file systems before its data arrives, with the device numbers that they
 //! have on the source, and completes them for the restore.
 
+use super::MigrationTarget;
 use super::layers::match_layers;
-use super::unpack::{ArchiveDestination, IncomingTask, open_tree, open_volume};
-use crate::instance::{InstanceContainer, archive_of, attach_volume, dump_dir, list_containers, volumes};
+use super::unpack::{ArchiveDestination, IncomingTask, open_tree};
+use super::volumes::IncomingVolume;
+use crate::instance::{InstanceContainer, archive_of, dump_dir, list_containers, volumes};
 use crate::machine::{ANONYMOUS_MINORS, Machine, any_loop_minor, kernel_id};
 use crate::transfer::Archive;
 use agent_core::identity::{ContainerIdentity, FileIdentity, IdentityRefusal, Renumbering, SourceMounts};
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use container_checkpoint::locks::HeldLock;
 use container_checkpoint::manifest::DumpManifest;
 use container_checkpoint::pages::{MEMFDS_MAX, MemfdKind, SealedStore};
 use container_runtime::{Bundle, Handover};
-use container_volume::{CHOSEN_MINORS, LOOP_MAJOR, LoopDevice};
+use container_volume::{CHOSEN_MINORS, LOOP_MAJOR, LocalReplica, LoopDevice};
 use dray_linux::inodes::{create_unnamed, skip_reserved_inodes};
-use dray_linux::mount::link_across_mounts;
+use dray_model::assignment::VolumeAssignment;
 use dray_model::ids::InstanceId;
 use parking_lot::Mutex;
 use rustix::fs::{minor, stat};
@@ -37,7 +39,7 @@ pub(super) struct IncomingFilesystems {
     /// Why the device numbers differ from the source's, if they do.
     pub(super) renumbering: Option<Renumbering>,
     containers: Vec<(InstanceContainer, Bundle)>,
-    loop_devices: BTreeMap<String, LoopDevice>,
+    volumes: BTreeMap<String, IncomingVolume>,
     /// The containers' permits, if these are the source's own mounts.
     pub(super) permits: Vec<PathBuf>,
 }
@@ -105,10 +107,11 @@ impl IncomingFilesystems {
     /// Creates the empty file systems. With a `renumbering`, they get the device numbers of a new task.
     /// Otherwise a number that has been taken at the last moment shows in [`Self::renumbering`].
     pub(super) fn create(
-        machine: &Machine,
+        target: &MigrationTarget,
         task: &IncomingTask,
         renumbering: Option<Renumbering>,
     ) -> Result<Self> {
+        let machine = &target.machine;
         let mut new = IncomingFilesystems { renumbering, ..IncomingFilesystems::default() };
 
         for member in list_containers(machine, &task.id)? {
@@ -122,7 +125,7 @@ impl IncomingFilesystems {
         }
 
         for volume in &task.volumes {
-            new.add_volume(machine, task, &volume.name)
+            new.add_volume(target, task, volume)
                 .with_context(|| format!("failed to prepare volume {}", volume.name))?;
         }
         Ok(new)
@@ -150,10 +153,9 @@ impl IncomingFilesystems {
         for (name, local) in volumes(machine, id)? {
             let image =
                 mounts.volumes.get(&name).with_context(|| format!("the source has no volume {name}"))?;
-            link_across_mounts(image, &local.incoming_image())
+            let volume = IncomingVolume::take_over(local, image)
                 .with_context(|| format!("failed to link volume {name}"))?;
-            // This finds the source's device.
-            new.loop_devices.insert(name, attach_volume(&local.incoming_image(), any_loop_minor())?);
+            new.volumes.insert(name, volume);
         }
         Ok(new)
     }
@@ -232,20 +234,33 @@ impl IncomingFilesystems {
 
     /// Syncs the received volumes to disk and mounts them. Data that the task fsynced on the source must
     /// not exist only in this node's page cache.
-    pub(super) fn complete_volumes(&mut self, machine: &Machine, id: &InstanceId) -> Result<()> {
-        for destination in self.destinations.values_mut() {
-            if let ArchiveDestination::Blocks(volume) = destination {
-                volume.finish()?;
+    pub(super) fn complete_volumes(&mut self, machine: &Machine) -> Result<()> {
+        let volumes = std::mem::take(&mut self.volumes);
+        let mut replicas = Vec::new();
+        if self.permits.is_empty() {
+            for name in volumes.keys() {
+                replicas.push(*self.take_replica(name)?);
             }
         }
+        LocalReplica::commit(&mut replicas)?;
 
-        for (name, local) in volumes(machine, id)? {
-            let device =
-                self.loop_devices.get(&name).with_context(|| format!("the task has no volume {name}"))?;
-            std::fs::rename(local.incoming_image(), local.image())?;
-            local.mount_on(device).with_context(|| format!("failed to mount volume {name}"))?;
+        for (index, (name, volume)) in volumes.into_iter().enumerate() {
+            volume
+                .mount(machine, replicas.get(index))
+                .with_context(|| format!("failed to mount volume {name}"))?;
         }
         Ok(())
+    }
+
+    pub(super) fn take_replica(&mut self, name: &str) -> Result<Box<LocalReplica>> {
+        match self.destinations.remove(&Archive::Blocks(name.to_owned())) {
+            Some(ArchiveDestination::Blocks(replica)) => Ok(replica),
+            Some(ArchiveDestination::Tree(_)) | None => bail!("the task has no volume {name}"),
+        }
+    }
+
+    pub(super) fn put_replica(&mut self, name: &str, replica: Box<LocalReplica>) {
+        self.destinations.insert(Archive::Blocks(name.to_owned()), ArchiveDestination::Blocks(replica));
     }
 
     fn mount(
@@ -307,18 +322,21 @@ impl IncomingFilesystems {
         Ok(())
     }
 
-    fn add_volume(&mut self, machine: &Machine, task: &IncomingTask, name: &str) -> Result<()> {
-        let wanted = *task.identity.volumes.get(name).context("the source does not have it")?;
-        let (image, receiver) = open_volume(machine, task, name)?;
-
-        let device =
-            attach_volume(&image, if self.renumbering.is_some() { any_loop_minor() } else { wanted })?;
-        if device.minor() != wanted {
+    fn add_volume(
+        &mut self,
+        target: &MigrationTarget,
+        task: &IncomingTask,
+        assigned: &VolumeAssignment,
+    ) -> Result<()> {
+        let wanted = *task.identity.volumes.get(&assigned.name).context("the source does not have it")?;
+        let minor = if self.renumbering.is_some() { any_loop_minor() } else { wanted };
+        let (volume, replica) = IncomingVolume::open(target, task, assigned, minor)?;
+        if volume.device.minor() != wanted {
             self.renumbering.get_or_insert(Renumbering::Taken { major: LOOP_MAJOR, minor: wanted });
         }
 
-        self.loop_devices.insert(name.to_owned(), device);
-        self.destinations.insert(Archive::Blocks(name.to_owned()), ArchiveDestination::Blocks(receiver));
+        self.volumes.insert(assigned.name.clone(), volume);
+        self.put_replica(&assigned.name, Box::new(replica));
         Ok(())
     }
 }

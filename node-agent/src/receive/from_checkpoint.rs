@@ -20,6 +20,7 @@ use container_checkpoint::restore::TcpRestoreMode;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::{CheckpointName, InstanceId, TaskId};
 use dray_model::migration::Side;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
@@ -75,7 +76,8 @@ pub(crate) async fn restore_checkpoint(
 
 /// Parses the checkpoint's requirements. Fails if this node doesn't meet them.
 fn check(machine: &Machine, file: &CheckpointChain) -> Result<TaskDemand> {
-    let (demand, unmet) = check_requirements(machine, &serde_json::to_vec(&file.header().needs)?)?;
+    let (demand, unmet) =
+        check_requirements(machine, &BTreeMap::new(), &serde_json::to_vec(&file.header().needs)?)?;
     let unmet: Vec<_> = unmet.iter().map(ToString::to_string).collect();
     ensure!(unmet.is_empty(), "checkpoint cannot be restored on this node: {}", unmet.join("; "));
     Ok(demand)
@@ -85,10 +87,11 @@ fn check(machine: &Machine, file: &CheckpointChain) -> Result<TaskDemand> {
 async fn open_inbox(target: &MigrationTarget, task: IncomingTask, original: &TaskId) -> Result<Inbox> {
     let id = task.id.clone();
     let is_copy = id.task != *original;
+    let here = target.clone();
     let create = move |machine: &Machine| {
         let renumbering =
             if is_copy { Some(Renumbering::Copy) } else { await_devices(machine, &task.identity)? };
-        IncomingFilesystems::create(machine, &task, renumbering).map(|files| (task, files))
+        IncomingFilesystems::create(&here, &task, renumbering).map(|files| (task, files))
     };
     let (task, files) = target.lifecycle.run_tracked(&id, create).await?;
 

@@ -17,15 +17,19 @@ use super::{MigrationTarget, contents};
 use crate::clock::Stopwatch;
 use crate::instance::trees;
 use crate::machine::Machine;
+use crate::rpc::{ResponseSender, chunk_writer};
 use crate::transfer::{
     ARCHIVE_QUEUE_CAPACITY, Archive, ArchivePart, ArchiveReader, TaskMetadata, TreeChecksums, payload,
 };
 use anyhow::{Context as _, Result, bail, ensure};
 use container_checkpoint::files::sync;
 use container_checkpoint::pages::{PageStore, SealedStore};
+use container_volume::LinkId;
 use dray_model::spec::Verification;
-use dray_proto::internal::{MigrateChunk, MigrateRequest};
+use dray_proto::internal::migrate_response::Message as ResponseMessage;
+use dray_proto::internal::{MigrateChunk, MigrateRequest, MigrateResponse, MigrateVolume};
 use std::collections::BTreeMap;
+use std::io::Write as _;
 use std::path::PathBuf;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -115,6 +119,27 @@ impl Inbox {
             self.finishing.push(unpacking);
         }
         if fed { Ok(()) } else { self.drain().await.map(drop) }
+    }
+
+    /// Tells the source what this node already has of a volume.
+    pub(super) async fn send_baseline(
+        &mut self,
+        volume: MigrateVolume,
+        responses: ResponseSender<MigrateResponse>,
+    ) -> Result<()> {
+        let mut replica = self.files.take_replica(&volume.name)?;
+        let send = move |_: &Machine| {
+            let mut out = chunk_writer(&responses, |chunk| {
+                Ok(MigrateResponse { message: Some(ResponseMessage::Baseline(chunk)) })
+            });
+            replica.start_resync(volume.link.map(LinkId), &mut out)?;
+            out.flush()?;
+            Ok(replica)
+        };
+
+        let replica = self.target.lifecycle.run_tracked(&self.incoming.id, send).await?;
+        self.files.put_replica(&volume.name, replica);
+        Ok(())
     }
 
     /// Passes received memory pages, or an update about them, to the thread that stores the migrating task's
@@ -212,16 +237,15 @@ impl Inbox {
         let required = (self.incoming.verify == Some(Verification::Contents)).then(TreeChecksums::new);
         if let Some(expected) = self.checksums.or(required) {
             let verify = move |machine: &Machine, id: &_| {
-                contents::verify(machine, id, &files.destinations, &expected).map(|()| files)
+                contents::verify(machine, id, &mut files.destinations, &expected).map(|()| files)
             };
             files = self.target.machine.blocking_for(&self.incoming.id, verify).await?;
             clock.lap("checksums");
         }
         files.complete_roots(&self.target.machine, &memory)?;
         if !self.incoming.volumes.is_empty() {
-            let complete =
-                move |machine: &Machine, id: &_| files.complete_volumes(machine, id).map(|()| files);
-            files = self.target.machine.blocking_for(&self.incoming.id, complete).await?;
+            let complete = move |machine: &Machine| files.complete_volumes(machine).map(|()| files);
+            files = self.target.lifecycle.run_tracked(&self.incoming.id, complete).await?;
             clock.lap("volumes");
         }
         // Closing the unused spare files deletes them, which the frozen task needn't wait for.

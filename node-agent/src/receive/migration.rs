@@ -92,7 +92,8 @@ fn check_compatibility(
     let source =
         TransferPeer { node: &incoming.migration.peer, supported: VersionRange::only(start.version) };
     negotiate(source, TransferPeer { node: &target.machine.config.name, supported: versions() })?;
-    let (demand, unmet) = check_requirements(&target.machine, &start.needs)?;
+    let (demand, unmet) =
+        check_requirements(&target.machine, &target.node.assignment().volumes, &start.needs)?;
     let unmet: Vec<_> = unmet.iter().map(ToString::to_string).collect();
     ensure!(unmet.is_empty(), "task cannot be migrated to this node: {}", unmet.join("; "));
 
@@ -156,9 +157,10 @@ async fn receive_and_restore(
 ) -> Result<Vec<MigrationStep>> {
     // The source waits for an answer before it freezes the task.
     let cancel = incoming.cancel.clone();
-    let create = move |machine: &Machine| {
+    let here = target.clone();
+    let create = move |_: &Machine| {
         ensure!(!cancel.is_cancelled(), "migration canceled");
-        create_filesystems(machine, &task).map(|files| (task, files))
+        create_filesystems(&here, &task).map(|files| (task, files))
     };
     let (task, files) = target.lifecycle.run_tracked(&incoming.id, create).await?;
     let mut inbox = Inbox::new(target, task, files);
@@ -175,12 +177,13 @@ async fn receive_and_restore(
     Ok(clock.steps)
 }
 
-fn create_filesystems(machine: &Machine, task: &IncomingTask) -> Result<IncomingFilesystems> {
+fn create_filesystems(target: &MigrationTarget, task: &IncomingTask) -> Result<IncomingFilesystems> {
+    let machine = &target.machine;
     if let Some(mounts) = mounts_to_take(machine, &task.identity)? {
         return IncomingFilesystems::take_over(machine, &task.id, mounts);
     }
 
-    let files = IncomingFilesystems::create(machine, task, why_devices_change(machine, &task.identity)?)?;
+    let files = IncomingFilesystems::create(target, task, why_devices_change(machine, &task.identity)?)?;
     task.identity.admit_migration(files.renumbering).context("task cannot be migrated to this node")?;
     Ok(files)
 }

@@ -1,10 +1,13 @@
 //! Checks whether this node meets the requirements of an incoming task.
 
-use crate::instance::{TaskDemand, dump_free_bytes};
+use crate::instance::{TaskDemand, dump_free_bytes, local_volume};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, ensure};
 use container_checkpoint::preflight::{Blocker, TargetCapacity, TargetResource};
+use dray_model::VolumeDir;
+use dray_model::assignment::VolumeAction;
 use dray_model::node::is_older;
+use std::collections::BTreeMap;
 use std::fmt;
 
 /// Why this node can't accept a task.
@@ -37,13 +40,15 @@ impl fmt::Display for UnmetRequirement {
 /// that this node doesn't meet.
 pub(crate) fn check_requirements(
     machine: &Machine,
+    copies: &BTreeMap<VolumeDir, VolumeAction>,
     needs: &[u8],
 ) -> Result<(TaskDemand, Vec<UnmetRequirement>)> {
     let demand: TaskDemand =
         serde_json::from_slice(needs).context("failed to parse the task's requirements")?;
     let TaskDemand { ref needs, written_bytes, .. } = demand;
     let mut offer = TargetCapacity::measure(needs, &machine.config.data_dir, dump_free_bytes(machine)?)?;
-    offer.disk_bytes = offer.disk_bytes.saturating_sub(machine.limits.reserve.bytes);
+    offer.disk_bytes = offer.disk_bytes.saturating_sub(machine.limits.reserve.bytes)
+        + stored_volume_bytes(machine, copies, &demand);
     offer.memory_bytes = offer.memory_bytes.min(free_task_memory(machine)?);
     let mut unmet = needs.unmet(&offer);
     unmet.extend(older_criu(&machine.about.capabilities.criu, needs.criu.clone()));
@@ -52,6 +57,20 @@ pub(crate) fn check_requirements(
     let files = (written_bytes - written_bytes / 32 > allowed_bytes)
         .then_some(UnmetRequirement::WritableLayerTooLarge { written_bytes, allowed_bytes });
     Ok((demand, unmet.into_iter().map(UnmetRequirement::Blocker).chain(files).collect()))
+}
+
+/// Returns how much of a task's volumes this node has in replicas and bases.
+pub(crate) fn stored_volume_bytes(
+    machine: &Machine,
+    copies: &BTreeMap<VolumeDir, VolumeAction>,
+    demand: &TaskDemand,
+) -> u64 {
+    copies
+        .iter()
+        .filter(|(_, action)| action.is_replica() || **action == VolumeAction::Base)
+        .filter_map(|(dir, _)| Some((dir, *demand.volume_bytes.get(dir.lineage())?)))
+        .map(|(dir, bytes)| local_volume(machine, dir).stored_bytes().min(bytes))
+        .sum()
 }
 
 /// Fails if an incoming task has grown, for example by forking, and no longer fits on this node.

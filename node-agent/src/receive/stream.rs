@@ -77,6 +77,7 @@ pub(crate) async fn receive_all(
             }
             Some(Message::Missing(missing)) => inbox.memory(StoreCommand::Missing(missing)).await?,
             Some(Message::Memfd(memfd)) => inbox.memory(StoreCommand::Memfd(memfd)).await?,
+            Some(Message::Volume(volume)) => inbox.send_baseline(volume, responses.clone()).await?,
             Some(Message::Round(round)) => {
                 ready.on_precopy_round();
                 inbox.is_precopy = true;

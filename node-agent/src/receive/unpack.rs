@@ -1,10 +1,9 @@
 //! Writes a migrating task's file trees and volumes to the target node's disk, one pre-copy round at a time.
 
 use super::budget::max_transfer_bytes;
-use crate::files::{PathContext as _, remove_file};
+use crate::files::PathContext as _;
 use crate::instance::{
     InstanceContainer, dump_dir, dump_free_bytes, list_containers, log_dir, previous_log_dir, recreate_dir,
-    volumes,
 };
 use crate::machine::Machine;
 use crate::transfer::{Archive, ArchiveReader, TaskMetadata, TreeChecksums};
@@ -13,7 +12,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use container_checkpoint::criu::image::remap_host_ids;
 use container_checkpoint::files::{TreePolicy, TreePurpose, TreeReceiver as Tree};
 use container_checkpoint::preflight::TargetRequirements;
-use container_volume::BlockReceiver;
+use container_volume::LocalReplica;
 use dray_linux::IDS_PER_CONTAINER;
 use dray_model::assignment::VolumeAssignment;
 use dray_model::ids::InstanceId;
@@ -46,7 +45,7 @@ pub(crate) enum ArchiveDestination {
     /// A directory tree.
     Tree(Tree),
     /// A volume's disk image, written block by block.
-    Blocks(BlockReceiver),
+    Blocks(Box<LocalReplica>),
 }
 
 /// Unpacks one pre-copy round of an archive (a file tree, volume or metadata of an incoming task). `files` is
@@ -89,7 +88,7 @@ pub(crate) fn unpack_round(
     let mut reader = machine.limits.reserve.guard(reader);
     match &mut files {
         ArchiveDestination::Tree(tree) => drop(tree.apply(&mut reader)?),
-        ArchiveDestination::Blocks(volume) => drop(volume.apply(&mut reader)?),
+        ArchiveDestination::Blocks(volume) => drop(volume.receive(&mut reader)?),
     }
     match archive {
         Archive::Checkpoint => {
@@ -158,22 +157,6 @@ fn allowed(
     Ok(TreePolicy { purpose, owners: owners.into_iter().map(range).collect() })
 }
 
-/// Creates the empty image of an incoming volume. Fails if the task has no volume with this name.
-pub(super) fn open_volume(
-    machine: &Machine,
-    incoming: &IncomingTask,
-    name: &str,
-) -> Result<(PathBuf, BlockReceiver)> {
-    let unknown = || format!("the task has no volume {name}");
-    let assigned = incoming.volumes.iter().find(|volume| volume.name == name).with_context(unknown)?;
-    let local = volumes(machine, &incoming.id)?.remove(name).with_context(unknown)?;
-
-    let image = local.incoming_image();
-    remove_file(&image)?;
-    let receiver = BlockReceiver::open(&image, assigned.size_bytes)?;
-    Ok((image, receiver))
-}
-
 /// Returns the size limit for one incoming file tree. The limit is generous, because the size that the source
 /// node declares is an estimate and the task may grow, but it keeps a misbehaving source from filling this
 /// node's disk.
@@ -208,6 +191,12 @@ pub(crate) struct IncomingTask {
     /// How the migration verifies the restored task. `None` when restoring from a checkpoint, where checksums
     /// are optional.
     pub(crate) verify: Option<Verification>,
+}
+
+impl IncomingTask {
+    pub(super) fn is_from_checkpoint(&self) -> bool {
+        self.previous_first_id.is_some()
+    }
 }
 
 /// Changes the owners of all files under `dir` from one UID/GID range to another. Iterative, because a

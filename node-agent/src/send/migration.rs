@@ -255,7 +255,7 @@ impl OutgoingTransfer<'_> {
     fn open_senders(&self) -> Result<RemainingState> {
         Ok(RemainingState {
             engine: block_in_place(|| self.choose_engine())?,
-            trees: FileSender::open(self.source, self.id, &self.candidate, &self.stream)?,
+            trees: block_in_place(|| FileSender::open(self))?,
         })
     }
 

@@ -90,6 +90,7 @@ impl Precopy {
 
     fn copy(&mut self) -> Result<()> {
         self.source.machine.failpoint_blocking("source-precopy")?;
+        self.trees.volumes.resync(&self.stream)?;
         self.send_logs()?;
         let mut state = RoundState {
             began: Instant::now(),

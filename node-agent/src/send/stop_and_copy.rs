@@ -79,16 +79,17 @@ pub(super) async fn send_final_state(
             trees.send_checksums(&frozen)?;
         }
         outbox.put(OutboxItem::End)?;
-        Ok(frozen)
+        Ok((frozen, trees.volumes))
     };
     if stream.takes_mounts {
         // A cancellation must not let the task be thawed halfway through this.
         tokio::task::block_in_place(|| super::handover::begin(&source.machine, id))?;
     }
-    let frozen = source.machine.blocking(send_rest).await?;
+    let (frozen, mut volumes) = source.machine.blocking(send_rest).await?;
     // Keep the volumes frozen until the migration commits or aborts. If it already has, they are thawed here.
     source.frozen.edit(id, |container| container.volumes = frozen);
     stream.received().await?;
+    volumes.confirm();
     let mut steps = dump_steps(&dumped);
     steps.push(step(Side::Source, "files", files_us, files));
     steps.push(step(Side::Source, "transfer", began_us, started.elapsed()));

@@ -9,6 +9,7 @@ use crate::rpc::{self, ResponseSender};
 use crate::transfer::{Outbox, OutboxItem, Pacer};
 use agent_core::compression::AdaptiveCompression;
 use anyhow::{Context as _, Result, anyhow, ensure};
+use bytes::Bytes;
 use dray_linux::clock::unix_us;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
@@ -191,9 +192,17 @@ impl MigrationStream {
     pub(super) async fn stored(&self) -> Result<MigrateStored> {
         match self.next_response().await? {
             ResponseMessage::Stored(stored) => Ok(stored),
-            ResponseMessage::Received(_) | ResponseMessage::Ready(_) => {
+            ResponseMessage::Received(_) | ResponseMessage::Ready(_) | ResponseMessage::Baseline(_) => {
                 Err(anyhow!("unexpected response from the target while waiting for a round acknowledgment"))
             }
+        }
+    }
+
+    /// Waits for the next chunk of what the target has of a volume.
+    pub(super) async fn baseline(&self) -> Result<Bytes> {
+        match self.next_response().await? {
+            ResponseMessage::Baseline(chunk) => Ok(chunk),
+            _ => Err(anyhow!("unexpected response from the target while comparing a volume")),
         }
     }
 

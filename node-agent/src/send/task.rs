@@ -3,7 +3,7 @@
 use super::identity::TaskFiles;
 use crate::instance::{
     InstanceContainer, TaskDemand, active_containers, criu_logs, disk_bytes, dump_dir, dump_free_bytes,
-    recreate_dir,
+    recreate_dir, volumes,
 };
 use crate::machine::{Machine, share_seen_by};
 use agent_core::identity::FileIdentity;
@@ -253,7 +253,11 @@ impl DumpCandidate {
         };
         let identity =
             FileIdentity { allows_renumbering: params.allow_file_renumbering, ..self.files.identity.clone() };
-        Ok(TaskDemand { needs, written_bytes: self.files.written_bytes, identity })
+        let volume_bytes = volumes(machine, id)?
+            .values()
+            .filter_map(|local| Some((local.dir_name()?.lineage().to_owned(), local.stored_bytes())))
+            .collect();
+        Ok(TaskDemand { needs, volume_bytes, written_bytes: self.files.written_bytes, identity })
     }
 
     /// Returns whether a quick inspection of the running containers finds nothing that prevents migration.

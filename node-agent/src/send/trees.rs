@@ -1,7 +1,6 @@
 //! Sends a migrating task's files to the target node, one pre-copy round at a time.
 
-use super::stream::MigrationStream;
-use super::task::DumpCandidate;
+use super::migration::OutgoingTransfer;
 use super::volumes::{FreezingVolumes, VolumeSender};
 use crate::instance::{archive_of, log_trees};
 use crate::transfer::{Archive, Outbox};
@@ -12,7 +11,6 @@ use container_checkpoint::files::{FileReadStats, TreeSender, TreeState, distinct
 use container_runtime::Container;
 use container_volume::VolumeFreezeGuard;
 use dray_linux::clock::unix_us;
-use dray_model::ids::InstanceId;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -30,7 +28,7 @@ const TMPFS_INODE_COST_BYTES: u64 = 512;
 pub(super) struct FileSender {
     containers: Vec<Container>,
     trees: Vec<(Archive, TreeSender)>,
-    volumes: VolumeSender,
+    pub(super) volumes: VolumeSender,
     freezers: Vec<Freezer>,
     outbox: Outbox,
     /// Total bytes of files read and the time that took, as of the last scan for changed files.
@@ -39,16 +37,12 @@ pub(super) struct FileSender {
 
 impl FileSender {
     /// Opens all file trees of a task without sending anything.
-    pub(super) fn open(
-        sender: &super::MigrationSource,
-        id: &InstanceId,
-        candidate: &DumpCandidate,
-        stream: &MigrationStream,
-    ) -> Result<FileSender> {
+    pub(super) fn open(transfer: &OutgoingTransfer<'_>) -> Result<FileSender> {
+        let OutgoingTransfer { source, id, candidate, stream, .. } = transfer;
         let (copied, volumes) = if stream.takes_mounts {
             Default::default()
         } else {
-            (candidate.files.trees.as_slice(), VolumeSender::open(sender, id)?)
+            (candidate.files.trees.as_slice(), VolumeSender::open(transfer)?)
         };
 
         let mut trees = Vec::new();
@@ -57,7 +51,7 @@ impl FileSender {
             let opened = if tree.keeps_inodes { opened.keeping_inodes() } else { opened };
             trees.push((archive_of(&tree.member, &tree.filesystem), opened));
         }
-        for (archive, dir) in log_trees(&sender.machine, id)? {
+        for (archive, dir) in log_trees(&source.machine, id)? {
             trees.push((archive, TreeSender::open(&dir)?));
         }
 

@@ -1,17 +1,23 @@
 //! Sends a migrating task's volumes, which are disk images, as the blocks written since the last scan.
 //!
 //! ```text
-//! running: scan (flush, count) -> send dirty blocks -> scan ...
+//! running: skip what the target has -> scan (flush, count) -> send dirty blocks -> scan ...
 //! frozen:  flush and send -> CRIU finishes its writes -> freeze the filesystem -> send the rest
 //! ```
 
+use super::migration::OutgoingTransfer;
+use super::stream::MigrationStream;
 use crate::instance::volumes;
-use crate::transfer::{Archive, Outbox, TreeChecksums};
+use crate::machine::volume_links::{SenderGuard, unshared};
+use crate::rpc::chunk_reader;
+use crate::transfer::{Archive, Outbox, OutboxItem, TreeChecksums};
 use anyhow::{Context as _, Result, bail};
 use container_checkpoint::Checksums;
 use container_checkpoint::watches::watched_devices;
-use container_volume::{BlockSender, VolumeFreezeGuard, freeze};
-use dray_model::ids::InstanceId;
+use container_volume::{VolumeFreezeGuard, freeze};
+use dray_model::assignment::VolumeAction;
+use dray_proto::internal::MigrateVolume;
+use dray_proto::internal::migrate_request::Message;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -32,7 +38,9 @@ pub(super) struct VolumeSender(Vec<Volume>);
 #[derive(Debug)]
 struct Volume {
     archive: Archive,
-    source: BlockSender,
+    source: SenderGuard,
+    /// The volume's name, until the target has said what it has.
+    unsynced: Option<String>,
     image: PathBuf,
     /// The volume's mount point.
     mount_point: PathBuf,
@@ -40,16 +48,45 @@ struct Volume {
 
 impl VolumeSender {
     /// Starts tracking writes to the volumes without sending anything.
-    pub(super) fn open(sender: &super::MigrationSource, id: &InstanceId) -> Result<VolumeSender> {
-        let images = volumes(&sender.machine, id)?.into_iter().filter(|(_, local)| local.image().exists());
-        let open = |(name, local): (String, crate::instance::LocalVolume)| {
-            let source = local
-                .track(&sender.node)
-                .with_context(|| format!("failed to track writes to volume {name}"))?;
-            let (image, mount_point) = (local.image(), local.mount_point());
-            Ok(Volume { archive: Archive::Blocks(name), source, image, mount_point })
-        };
-        Ok(VolumeSender(images.map(open).collect::<Result<_>>()?))
+    pub(super) fn open(transfer: &OutgoingTransfer<'_>) -> Result<VolumeSender> {
+        let super::MigrationSource { machine, node, .. } = transfer.source;
+        let assignment = node.assignment();
+
+        let mut all = Vec::new();
+        for (name, local) in volumes(machine, transfer.id)?.into_iter().filter(|(_, local)| local.exists()) {
+            let source = match local.dir_name().and_then(|dir| assignment.volumes.get(&dir)) {
+                Some(VolumeAction::Send { replica_dir, .. }) if assignment.migrates_into(replica_dir) => {
+                    local.replica_sender(machine, node, transfer.cancel)
+                }
+                _ => local.track(node).map(unshared),
+            };
+            all.push(Volume {
+                source: source.with_context(|| format!("failed to track writes to volume {name}"))?,
+                unsynced: transfer.request.migration.is_some().then(|| name.clone()),
+                archive: Archive::Blocks(name),
+                image: local.image(),
+                mount_point: local.mount_point(),
+            });
+        }
+        Ok(VolumeSender(all))
+    }
+
+    /// Asks a migration's target what it already has, unless that is known.
+    pub(super) fn resync(&mut self, stream: &MigrationStream) -> Result<()> {
+        for Volume { source, unsynced, .. } in &mut self.0 {
+            let Some(name) = unsynced.take() else { continue };
+            let link = source.link().map(|link| link.0);
+            stream.outbox.put(OutboxItem::Control(Message::Volume(MigrateVolume { name, link })))?;
+            source.resync(&mut chunk_reader(|| stream.outbox.block_on(stream.baseline())?))?;
+        }
+        Ok(())
+    }
+
+    /// Notes that the target has committed all blocks.
+    pub(super) fn confirm(&mut self) {
+        for volume in &mut self.0 {
+            volume.source.confirm();
+        }
     }
 
     /// Returns the bytes of volume blocks that the next pre-copy round would send.
@@ -116,7 +153,7 @@ impl VolumeSender {
     }
 
     /// Fault injection: omits the latest volume writes from the migration. See
-    /// [`BlockSender::lose_pending_writes`].
+    /// [`container_volume::BlockSender::lose_pending_writes`].
     pub(super) fn lose_pending_writes(&mut self) -> Result<()> {
         Ok(self.0.iter_mut().try_for_each(|volume| volume.source.lose_pending_writes())?)
     }

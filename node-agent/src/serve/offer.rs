@@ -3,18 +3,22 @@
 
 use super::preflight::Inspection;
 use crate::machine::Machine;
-use crate::receive::{UnmetRequirement, check_requirements, mounts_to_take, why_devices_change};
+use crate::receive::{
+    UnmetRequirement, check_requirements, mounts_to_take, stored_volume_bytes, why_devices_change,
+};
 use crate::rpc;
 use crate::send::choose_version;
 use agent_core::versions::VersionRange;
 use anyhow::{Context as _, Result};
 use container_checkpoint::preflight::Blocker;
 use dray_model::NodeName;
+use dray_model::assignment::Assignment;
 use dray_proto::internal::{OfferRequest, OfferResponse, TransferVersions};
 use dray_proto::status::agent_error_message;
 use dray_proto::v1::PreflightFinding;
 use dray_proto::v1::Severity;
 use std::fmt::Display;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
@@ -25,16 +29,21 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Answers a compatibility check as a migration's target: reports the task's requirements that this node
 /// doesn't meet, and the supported transfer protocol versions.
-pub(super) async fn handle_offer(machine: &Machine, request: OfferRequest) -> Result<OfferResponse, Status> {
-    machine.blocking(move |machine| offer(machine, &request)).await.map_err(rpc::internal)
+pub(super) async fn handle_offer(
+    machine: &Machine,
+    assignment: Arc<Assignment>,
+    request: OfferRequest,
+) -> Result<OfferResponse, Status> {
+    machine.blocking(move |machine| offer(machine, &assignment, &request)).await.map_err(rpc::internal)
 }
 
-fn offer(machine: &Machine, request: &OfferRequest) -> Result<OfferResponse> {
-    let (demand, unmet) = check_requirements(machine, &request.needs)?;
+fn offer(machine: &Machine, assignment: &Assignment, request: &OfferRequest) -> Result<OfferResponse> {
+    let (demand, unmet) = check_requirements(machine, &assignment.volumes, &request.needs)?;
     let VersionRange { oldest, newest } = crate::transfer::versions();
     let mut offer = OfferResponse {
         findings: unmet.iter().map(lack).collect(),
         versions: Some(TransferVersions { oldest, newest }),
+        stored_volume_bytes: stored_volume_bytes(machine, &assignment.volumes, &demand),
         vdso: checkpoint_prerestore::vdso_image().unwrap_or_default().into(),
         ..OfferResponse::default()
     };
@@ -60,20 +69,22 @@ fn offer(machine: &Machine, request: &OfferRequest) -> Result<OfferResponse> {
 }
 
 /// Asks a migration's target node which of the task's requirements it doesn't meet. An unreachable or
-/// incompatible target is also reported as a preflight finding.
+/// incompatible target is also reported as a preflight finding. Also returns how many bytes of the volumes it has.
 pub(super) async fn query_target(
     machine: &Machine,
     target: &NodeName,
     address: &str,
     inspection: &Inspection,
-) -> Vec<PreflightFinding> {
+) -> (Vec<PreflightFinding>, u64) {
     let asked = async {
         let mut client = rpc::peer_client(machine, target, address)?;
         let request = OfferRequest { needs: serde_json::to_vec(&inspection.demand)?.into() };
         let answer = timeout(OFFER_TIMEOUT, client.offer(request)).await.context("request timed out")?;
         Ok(answer.map_err(|status| anyhow::anyhow!("{}", agent_error_message(&status)))?.into_inner())
     };
-    findings(asked.await, |offer| choose_version(&machine.config.name, target, offer))
+    let answer: Result<OfferResponse> = asked.await;
+    let stored_bytes = answer.as_ref().map_or(0, |offer| offer.stored_volume_bytes);
+    (findings(answer, |offer| choose_version(&machine.config.name, target, offer)), stored_bytes)
 }
 
 /// Converts a target node's answer to a compatibility check into preflight findings. `choose` negotiates the

@@ -67,7 +67,9 @@ pub(super) async fn preflight(
     {
         findings.push(offer::finding(Severity::Blocker, "Engine", format!("{cause}: {USE_AUTO}")));
     }
-    findings.extend(offer::query_target(machine, &target, &request.target_address, &inspection).await);
+    let (unmet, stored_bytes) =
+        offer::query_target(machine, &target, &request.target_address, &inspection).await;
+    findings.extend(unmet);
     if findings.iter().any(|finding| finding.severity() == Severity::Blocker) {
         source.rechecks.put(&id, ());
     }
@@ -78,7 +80,8 @@ pub(super) async fn preflight(
     };
     let node_limit = machine.config.migration.bandwidth.map(|bandwidth| bandwidth.0);
     let inputs = cost::EstimateInputs { params, engine: inspection.engine, known, node_limit };
-    let mut estimate = cost::estimate(&inspection.report, inspection.demand.needs.disk_bytes, &inputs);
+    let files_bytes = inspection.demand.needs.disk_bytes.saturating_sub(stored_bytes);
+    let mut estimate = cost::estimate(&inspection.report, files_bytes, &inputs);
     estimate.engine_reason = inspection.unsupported.unwrap_or_default();
     Ok(PreflightResponse { findings, estimate: Some(estimate) })
 }

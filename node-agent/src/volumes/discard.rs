@@ -2,8 +2,9 @@
 
 use super::VolumeService;
 use crate::handle::publish;
-use crate::instance::discard;
-use dray_model::assignment::VolumeAction;
+use crate::instance::{discard, local_volume};
+use crate::machine::Machine;
+use dray_model::assignment::{Assignment, VolumeAction};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -13,8 +14,12 @@ const DISCARD_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Deletes the volumes that the scheduler tells this node to delete. Runs until the agent exits.
 pub(super) async fn run(VolumeService { machine, node, discarded, .. }: &VolumeService) {
     let mut assignment = node.watch_assignment();
+    let mut previous = node.assignment();
     loop {
         let assigned = assignment.borrow_and_update().clone();
+        remove_forgotten_bases(machine, &previous, &assigned).await;
+        previous = assigned.clone();
+
         let (mut gone, mut missed) = (BTreeSet::new(), false);
         // Delete volumes only on an assignment from a leader: the persisted assignment may be stale.
         let orders = assigned.volumes.iter().filter(|_| assigned.generation > 0);
@@ -33,6 +38,21 @@ pub(super) async fn run(VolumeService { machine, node, discarded, .. }: &VolumeS
             // Cancel-safe: if the timer fires first, the next call still sees the change.
             changed = assignment.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(DISCARD_RETRY_DELAY), if missed => {}
+        }
+    }
+}
+
+/// A restored cluster state has no bases. Nobody would find those without a complete image.
+async fn remove_forgotten_bases(machine: &Machine, before: &Assignment, now: &Assignment) {
+    for (dir, action) in &before.volumes {
+        if *action == VolumeAction::Base
+            && !now.volumes.contains_key(dir)
+            && matches!(local_volume(machine, dir).image().try_exists(), Ok(false))
+        {
+            let name = dir.clone();
+            if let Err(error) = machine.blocking(move |machine| discard(machine, &name)).await {
+                tracing::debug!(volume = %dir, "failed to remove base: {error:#}");
+            }
         }
     }
 }

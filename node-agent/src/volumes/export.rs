@@ -7,10 +7,10 @@ use super::snapshot::{Snapshotter, read_array, read_snapshot};
 use super::{VolumeService, is_volume_in_transfer, snapshot_input};
 use crate::instance::{LocalVolume, local_volume};
 use crate::machine::Machine;
+use crate::machine::volume_links::unshared;
 use crate::rpc::{self, ResponseSender, ResponseStream, chunk_writer, stream_from_thread};
 use anyhow::{Context as _, Result, ensure};
 use container_volume::{BlockReceiver, is_volume, sync_parent};
-use dray_model::assignment::VolumeAction;
 use dray_model::{Epoch, VolumeDir, VolumeId};
 use dray_proto::internal::store_volume_request::Message;
 use dray_proto::internal::{StoreVolumeRequest, StoreVolumeResponse, StoreVolumeStart, StoredVolume};
@@ -53,14 +53,12 @@ fn send(
     }
     // After a migration, the data left on this node is stale.
     let assignment = volumes.node.assignment();
-    let has_left = |dir| {
-        matches!(
-            assignment.volumes.get(dir),
-            Some(VolumeAction::Discard | VolumeAction::Keep { .. } | VolumeAction::Retain)
-        )
-    };
+    let has_left = |dir| assignment.volumes.get(dir).is_some_and(|action| !action.is_primary());
     ensure!(!dirs.values().any(has_left), "the volume is no longer on this node; try again");
-    let inputs = dirs.values().map(|dir| snapshot_input(volumes, dir, Vec::new())).collect::<Result<_>>()?;
+    let inputs = dirs
+        .values()
+        .map(|dir| snapshot_input(volumes, dir, |local| local.track(&volumes.node).map(unshared)))
+        .collect::<Result<_>>()?;
     let mut snapshotter =
         Snapshotter::open(inputs, &machine.limits.reserve)?.lifting_io_limits(machine, dirs.values().next());
     let mut out = chunk_writer(to, |data| Ok(Chunk { data }));

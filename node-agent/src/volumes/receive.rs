@@ -3,16 +3,16 @@
 
 use super::VolumeService;
 use super::snapshot::read_snapshot;
-use crate::instance::ensure_replica_dir;
+use crate::instance::local_volume;
 use crate::rpc::{self, ResponseSender, ResponseStream};
 use anyhow::{Context as _, Result, ensure};
-use container_volume::LocalReplica;
+use container_volume::{LinkId, LocalReplica};
 use dray_model::assignment::{Assignment, ReplicationOutcome, VolumeAction};
 use dray_model::{NodeName, VolumeDir};
 use dray_proto::internal::replicate_volume_request::Message;
 use dray_proto::internal::replicate_volume_response::Message as ResponseMessage;
-use dray_proto::internal::{ReplicaMember, ReplicateVolumeRequest, ReplicateVolumeResponse, VolumeChecksums};
-use std::io::BufRead;
+use dray_proto::internal::{ReplicaMember, ReplicateVolumeRequest, ReplicateVolumeResponse};
+use std::io::{BufRead, Write as _};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_util::io::{StreamReader, SyncIoBridge};
@@ -24,6 +24,7 @@ struct AssignedReplica {
     dir: VolumeDir,
     size_bytes: u64,
     idle_generation: Option<u64>,
+    link: Option<LinkId>,
 }
 
 /// Receives snapshots of a task's volumes (a consistency group) from the node that owns them and applies them
@@ -75,14 +76,21 @@ fn assigned_replica(
     let unknown =
         || Status::failed_precondition(format!("replica {dir} from {source} is not assigned to this node"));
     let size_bytes = assigned_size(assignment, &dir, source).ok_or_else(unknown)?;
-    Ok(AssignedReplica { dir, size_bytes, idle_generation: member.idle_generation })
+    Ok(AssignedReplica {
+        dir,
+        size_bytes,
+        idle_generation: member.idle_generation,
+        link: member.link.map(LinkId),
+    })
 }
 
 /// Returns the size in bytes of a volume replica, or `None` if this node is not assigned to store it for the
-/// node `source`.
+/// node `source`, or a migration is updating it.
 fn assigned_size(assignment: &Assignment, dir: &VolumeDir, source: &NodeName) -> Option<u64> {
     match assignment.volumes.get(dir)? {
-        VolumeAction::Keep { from, size_bytes } if from == source => Some(*size_bytes),
+        VolumeAction::Keep { from, size_bytes } if from == source && !assignment.migrates_into(dir) => {
+            Some(*size_bytes)
+        }
         _ => None,
     }
 }
@@ -94,14 +102,20 @@ fn receive_snapshots(
     responses: &ResponseSender<ReplicateVolumeResponse>,
 ) -> Result<()> {
     let machine = &volumes.machine;
-    let open = |one: &AssignedReplica| {
-        let dir = ensure_replica_dir(machine, &one.dir)?;
-        Ok(LocalReplica::open(&dir, one.size_bytes.next_multiple_of(4096))?)
-    };
+    let open = |one: &AssignedReplica| local_volume(machine, &one.dir).open_replica(machine, one.size_bytes);
     let mut group = members.iter().map(open).collect::<Result<Vec<_>>>()?;
-    for replica in &mut group {
-        respond(responses, ResponseMessage::Sums(VolumeChecksums { sums: replica.start_resync()? }))?;
+    for replica in &group {
+        respond(responses, ResponseMessage::HasSnapshot(replica.image().is_some()))?;
     }
+
+    let mut baselines = rpc::chunk_writer(responses, |chunk| {
+        Ok(ReplicateVolumeResponse { message: Some(ResponseMessage::Baseline(chunk)) })
+    });
+    for (replica, member) in group.iter_mut().zip(members) {
+        replica.start_resync(member.link, &mut baselines)?;
+    }
+    baselines.flush()?;
+
     while !stream.fill_buf()?.is_empty() {
         let mut guarded = machine.limits.reserve.guard(&mut *stream);
         let at_ms = read_snapshot(&mut guarded, members.len(), |index, round| {

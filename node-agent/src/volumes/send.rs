@@ -2,19 +2,19 @@
 //! volumes of a task (a consistency group) are snapshotted together.
 //!
 //! ```text
-//! connect -> replica's checksums -> snapshot -> committed -> wait -> snapshot -> ...
+//! connect -> replica's baseline -> snapshot -> committed -> wait -> snapshot -> ...
 //! ```
 //!
 //! When the task stops, its replication assignment changes, and a new connection sends one final snapshot.
 
-use super::snapshot::Snapshotter;
+use super::snapshot::{SnapshotInput, Snapshotter};
 use super::{VolumeService, is_volume_in_transfer, snapshot_input};
-use crate::instance::local_volume;
+use crate::instance::{local_volume, volume_dir};
 use crate::machine::Machine;
 use crate::rpc::{self, chunk_writer};
 use anyhow::{Context as _, Result, bail};
 use dray_model::assignment::{Assignment, ReplicationOutcome, VolumeAction};
-use dray_model::{NodeName, VolumeDir};
+use dray_model::{MigrationPhase, NodeName, VolumeDir};
 use dray_proto::internal::replicate_volume_request::Message;
 use dray_proto::internal::replicate_volume_response::Message as ResponseMessage;
 use dray_proto::internal::{ReplicaGroup, ReplicaMember, ReplicateVolumeRequest, ReplicateVolumeResponse};
@@ -68,6 +68,10 @@ pub(super) async fn run(volumes: &VolumeService) {
     loop {
         let assigned = assignment.borrow_and_update().clone();
         let wanted = replication_specs(&assigned);
+        volumes
+            .machine
+            .volume_links
+            .retain(|path| volume_dir(path).is_some_and(|dir| assigned.volumes.contains_key(&dir)));
         // Dropping its guard cancels a replicator.
         sending.retain(|group, (order, _)| wanted.get(group) == Some(order));
         let is_sent = |dir: &VolumeDir| {
@@ -112,6 +116,11 @@ fn replication_specs(assignment: &Assignment) -> BTreeMap<VolumeDir, Replication
         else {
             continue;
         };
+        // The migration takes over the sender, and sends the next snapshot.
+        if assignment.migrates_into(replica_dir) {
+            continue;
+        }
+
         let interval = Duration::from_millis(*interval_ms);
         let order =
             ReplicationSpec { node: node.clone(), to: *to, interval, idle: *idle, members: Vec::new() };
@@ -176,10 +185,38 @@ impl Replicator {
     }
 
     /// Returns whether a volume snapshot has to wait because the volume's task is starting, stopping,
-    /// migrating or being checkpointed.
+    /// finishing a migration or being checkpointed.
     fn must_wait(&self, machine: &Machine) -> bool {
         let is_mounted = self.spec.members.iter().any(|one| local_volume(machine, &one.dir).is_mounted());
-        !self.spec.idle && (!is_mounted || is_volume_in_transfer(&self.volumes, &self.spec.members[0].dir))
+        let is_busy =
+            is_volume_in_transfer(&self.volumes, &self.spec.members[0].dir) && !self.is_in_precopy();
+        !self.spec.idle && (!is_mounted || is_busy)
+    }
+
+    /// Whether the task is being copied to a third node, which may take hours.
+    fn is_in_precopy(&self) -> bool {
+        let lineage = self.spec.members[0].dir.lineage();
+        self.volumes.node.assignment().migrations.values().any(|migration| {
+            migration.phase <= MigrationPhase::PreCopy
+                && migration.task.volumes.iter().any(|volume| volume.dir.lineage() == lineage)
+        })
+    }
+
+    fn open_volumes(&self, machine: &Machine) -> Result<(Vec<SnapshotInput>, ReplicaGroup)> {
+        let mut inputs = Vec::new();
+        let mut members = Vec::new();
+        for member in &self.spec.members {
+            let mut input = snapshot_input(&self.volumes, &member.dir, |local| {
+                local.replica_sender(machine, &self.volumes.node, &self.cancel)
+            })?;
+            members.push(ReplicaMember {
+                dir: member.replica.to_string(),
+                idle_generation: self.spec.idle.then_some(member.generation),
+                link: input.source.as_mut().and_then(|source| source.link()).map(|link| link.0),
+            });
+            inputs.push(input);
+        }
+        Ok((inputs, ReplicaGroup { members }))
     }
 
     /// Connects to the volume replica's node and sends it volume snapshots for as long as possible. Returns
@@ -190,18 +227,50 @@ impl Replicator {
             return Ok(VOLUME_POLL_INTERVAL);
         }
         let mut peer = rpc::peer_client(machine, &order.node, order.to)?;
-        let member = |one: &ReplicatedVolume| ReplicaMember {
-            dir: one.replica.to_string(),
-            idle_generation: order.idle.then_some(one.generation),
-        };
+        let this = self.clone();
+        let (inputs, group) = machine.blocking(move |machine| this.open_volumes(machine)).await?;
+
         let (to, messages) = mpsc::channel(4);
-        let group = ReplicaGroup { members: order.members.iter().map(member).collect() };
         to.send(request(Message::Group(group))).await.context("failed to start the replication stream")?;
-        let answers = peer.replicate_volume(ReceiverStream::new(messages)).await;
+        let answers = self
+            .cancel
+            .run_until_cancelled(peer.replicate_volume(ReceiverStream::new(messages)))
+            .await
+            .context("replication canceled")?;
         let mut answers = answers.map_err(rpc::remote_error)?.into_inner();
         let this = self.clone();
-        machine.blocking(move |machine| this.send_all(machine, &to, &mut answers)).await?;
+        machine
+            .blocking(move |machine| {
+                let snapshotter = this.resync(machine, inputs, &mut answers)?;
+                this.send_all(machine, snapshotter, &to, &mut answers)
+            })
+            .await?;
         Ok(if order.idle { order.interval } else { RETRY_STEP })
+    }
+
+    /// Finds out what the replicas lack.
+    fn resync(
+        &self,
+        machine: &Machine,
+        inputs: Vec<SnapshotInput>,
+        responses: &mut Streaming<ReplicateVolumeResponse>,
+    ) -> Result<Snapshotter> {
+        for member in &self.spec.members {
+            // The assignment may be outdated, so the replica must be empty too.
+            if self.next_response(responses)? == ResponseMessage::HasSnapshot(false)
+                && let Some(size_bytes) = member.unused_size_bytes
+            {
+                local_volume(machine, &member.dir).ensure_image(size_bytes)?;
+            }
+        }
+
+        let mut snapshotter = Snapshotter::open(inputs, &machine.limits.reserve)?
+            .lifting_io_limits(machine, self.spec.members.first().map(|member| &member.dir));
+        snapshotter.resync(&mut rpc::chunk_reader(|| match self.next_response(responses)? {
+            ResponseMessage::Baseline(chunk) => Ok(chunk),
+            _ => bail!("unexpected response from the replica's node"),
+        }))?;
+        Ok(snapshotter)
     }
 
     /// Sends a volume snapshot at each replication interval over an open gRPC stream. Blocks, so it must run
@@ -209,24 +278,10 @@ impl Replicator {
     fn send_all(
         &self,
         machine: &Machine,
+        mut snapshotter: Snapshotter,
         to: &mpsc::Sender<ReplicateVolumeRequest>,
         responses: &mut Streaming<ReplicateVolumeResponse>,
     ) -> Result<()> {
-        let input = |member: &ReplicatedVolume| {
-            let ResponseMessage::Sums(replica) = self.next_response(responses)? else {
-                bail!("the replica's node did not send its checksums")
-            };
-            // The assignment may be outdated, so the replica must be empty too.
-            if let Some(size_bytes) = member.unused_size_bytes
-                && replica.sums.is_empty()
-            {
-                local_volume(machine, &member.dir).ensure_image(size_bytes)?;
-            }
-            snapshot_input(&self.volumes, &member.dir, replica.sums)
-        };
-        let inputs = self.spec.members.iter().map(input).collect::<Result<_>>()?;
-        let mut snapshotter = Snapshotter::open(inputs, &machine.limits.reserve)?
-            .lifting_io_limits(machine, self.spec.members.first().map(|member| &member.dir));
         let mut out = chunk_writer(to, |chunk| request(Message::Chunk(chunk)));
         loop {
             let started = Instant::now();
@@ -238,6 +293,7 @@ impl Replicator {
                 };
             }
             sent?;
+            snapshotter.confirm();
             self.record_success();
             if self.spec.idle || !self.wait_for_next(machine, started) || !snapshotter.is_incremental() {
                 return Ok(());
@@ -252,10 +308,13 @@ impl Replicator {
             if self.cancel.is_cancelled() || self.must_wait(machine) {
                 return false;
             }
-            if started.elapsed() >= self.spec.interval {
+            // A snapshot shouldn't prolong the freeze of a short migration.
+            let intervals = if self.is_in_precopy() { 2 } else { 1 };
+            if started.elapsed() >= self.spec.interval * intervals {
                 return true;
             }
-            std::thread::sleep(VOLUME_POLL_INTERVAL);
+            Handle::current()
+                .block_on(self.cancel.run_until_cancelled(tokio::time::sleep(VOLUME_POLL_INTERVAL)));
         }
     }
 

@@ -15,16 +15,16 @@
 
 use crate::instance::{LocalVolume, UnlimitedIo, local_volume};
 use crate::machine::Machine;
+use crate::machine::volume_links::SenderGuard;
 use anyhow::{Context as _, Result, ensure};
 use container_image::DiskReserve;
-use container_volume::{self as volume, BlockSender, VolumeFreezeGuard};
+use container_volume::{self as volume, BlockSender, ImageAtRest, VolumeFreezeGuard};
 use dray_linux::clock::unix_ms;
 use dray_model::VolumeDir;
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::SystemTime;
 use tempfile::SpooledTempFile;
 
 /// A volume snapshot stops copying blocks in advance, and freezes the volumes, when at most this many dirty
@@ -47,21 +47,18 @@ pub(super) struct Snapshotter {
     limited: Option<(Machine, LocalVolume)>,
 }
 
-/// One volume to snapshot, and the checksums of what the receiver already has.
+/// One volume to snapshot.
 pub(super) struct SnapshotInput {
     pub(super) image: PathBuf,
     /// The volume's mount point while a task uses it.
     pub(super) files: PathBuf,
-    /// Checksums of the data that the receiver already has, from `LocalReplica::start_resync`. Empty to send
-    /// the whole volume.
-    pub(super) sums: Vec<u64>,
     /// Tracks the volume's writes. `None` if the volume isn't mounted.
-    pub(super) source: Option<Box<BlockSender>>,
+    pub(super) source: Option<SenderGuard>,
 }
 
 enum Member {
     Mounted {
-        source: Box<BlockSender>,
+        source: SenderGuard,
         input: SnapshotInput,
         size_bytes: u64,
     },
@@ -69,7 +66,7 @@ enum Member {
     /// snapshot.
     AtRest {
         input: SnapshotInput,
-        modified: SystemTime,
+        image: ImageAtRest,
     },
 }
 
@@ -85,6 +82,24 @@ impl Snapshotter {
         Snapshotter { limited: volume.map(|dir| (machine.clone(), local_volume(machine, dir))), ..self }
     }
 
+    /// Reads what the replicas already have.
+    pub(super) fn resync(&mut self, baselines: &mut impl Read) -> Result<()> {
+        for member in &mut self.members {
+            match member {
+                Member::Mounted { source, .. } => source.resync(baselines)?,
+                Member::AtRest { image, .. } => image.resync(baselines)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes that the replicas have committed the last snapshot.
+    pub(super) fn confirm(&mut self) {
+        for (_, source, _) in self.mounted() {
+            source.confirm();
+        }
+    }
+
     /// Returns whether [`Snapshotter::send`] may be called again to send an incremental snapshot. False if a
     /// volume is unmounted, or was resized and so may have been modified without write tracking.
     pub(super) fn is_incremental(&self) -> bool {
@@ -98,10 +113,11 @@ impl Snapshotter {
 
     /// Writes one snapshot of the volumes to `out`. After an error, the snapshotter must not be used again.
     pub(super) fn send(&mut self, out: &mut impl Write, is_wanted: &dyn Fn() -> bool) -> Result<()> {
+        self.members.iter().try_for_each(Member::check_untouched)?;
         for (index, member) in (0_u32..).zip(&self.members) {
-            if let Member::AtRest { input, .. } = member {
+            if let Member::AtRest { image, .. } = member {
                 out.write_all(&index.to_le_bytes())?;
-                volume::send_at_rest(&input.image, &input.sums, out)?;
+                image.send(out)?;
             }
         }
         self.precopy(out, is_wanted)?;
@@ -196,26 +212,21 @@ impl SnapshotInput {
     fn is_mounted(&self) -> bool {
         volume::usage(&self.image, &self.files).is_ok()
     }
-
-    fn modified(&self) -> Result<SystemTime> {
-        let modified = self.image.metadata().and_then(|image| image.modified());
-        modified.with_context(|| format!("volume image not found on this node: {}", self.image.display()))
-    }
 }
 
 impl Member {
     fn open(mut input: SnapshotInput) -> Result<Member> {
-        let Some(mut source) = input.source.take() else {
-            return Ok(Member::AtRest { modified: input.modified()?, input });
+        let Some(source) = input.source.take() else {
+            ensure!(input.image.exists(), "volume image not found on this node: {}", input.image.display());
+            return Ok(Member::AtRest { image: ImageAtRest::open(&input.image)?, input });
         };
-        source.resync(&input.sums)?;
         Ok(Member::Mounted { source, size_bytes: input.image.metadata()?.len(), input })
     }
 
     fn check_untouched(&self) -> Result<()> {
-        if let Member::AtRest { input, modified } = self {
-            let is_untouched = !input.is_mounted() && input.modified()? == *modified;
-            ensure!(is_untouched, "a task started using the volume during the snapshot");
+        if let Member::AtRest { input, image } = self {
+            ensure!(!input.is_mounted(), "a task started using the volume during the snapshot");
+            image.check_unmodified()?;
         }
         Ok(())
     }

@@ -8,12 +8,31 @@ pub(crate) const BLOCK_BYTES: u64 = 4096;
 const WORD_BITS: u64 = 64;
 
 /// A set of blocks of a volume's disk image. All ranges in the API are in bytes.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct BlockSet {
     words: Vec<u64>,
 }
 
 impl BlockSet {
+    /// Returns all blocks of an image.
+    pub(crate) fn full(size_bytes: u64) -> Self {
+        std::iter::once(0..size_bytes).collect()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.words.iter().all(|word| *word == 0)
+    }
+
+    /// Returns the runs of consecutive blocks, in order.
+    pub(crate) fn runs(&self) -> impl Iterator<Item = Range<u64>> {
+        std::iter::successors(self.next_run(0), |run| self.next_run(run.end))
+    }
+
+    /// Removes all blocks of another set.
+    pub(crate) fn subtract(&mut self, other: &Self) {
+        self.words.iter_mut().zip(&other.words).for_each(|(word, bits)| *word &= !bits);
+    }
+
     /// Adds every block that overlaps the byte range.
     pub(crate) fn insert(&mut self, bytes: Range<u64>) {
         let blocks = blocks_of(&bytes);
@@ -80,6 +99,16 @@ impl BlockSet {
             change(word, bits);
             at = end;
         }
+    }
+}
+
+impl FromIterator<Range<u64>> for BlockSet {
+    fn from_iter<I: IntoIterator<Item = Range<u64>>>(ranges: I) -> Self {
+        let mut blocks = Self::default();
+        for range in ranges {
+            blocks.insert(range);
+        }
+        blocks
     }
 }
 

@@ -1,9 +1,6 @@
-//! Per-chunk checksums of a volume's disk image, which let a sender skip the chunks that the receiver already
-//! has.
+//! Checksums of what a sender has sent, with which it recovers from a gap in write tracking.
 //!
-//! A checksum list starts with the chunk size, which depends on the image's size: scattered writes to a small
-//! volume invalidate little data, and the list of a large volume still fits into one message.
-//! The seed of its [`ChecksumKey`] comes second.
+//! The size of a chunk depends on that of the image, which bounds their memory.
 //!
 //! Holes are distinct from zeroes, so a copy that has zeroes where the source has a hole differs from it. The
 //! checksum of a hole is zero.
@@ -41,15 +38,27 @@ pub(crate) struct SentChecksums {
 }
 
 impl SentChecksums {
-    /// Starts from the checksum list that the receiver reported for its copy of the volume.
-    pub(crate) fn from_list(list: &[u64]) -> Self {
-        let &[chunk_bytes, seed, ref sums @ ..] = list else { return Self::default() };
-        Self { key: ChecksumKey::from_seed(seed), chunk_bytes, sums: sums.to_vec(), partial: None }
+    /// Returns the byte ranges in which the sender's image equals the receiver's copy.
+    pub(crate) fn matching_ranges(
+        &self,
+        image: &File,
+        path: &Path,
+        size_bytes: u64,
+    ) -> Result<Vec<Range<u64>>, VolumeIoError> {
+        if self.sums.is_empty() {
+            return Ok(Vec::new());
+        }
+        let sums = checksum_chunks(image, path, size_bytes, self.chunk_bytes, &self.key)?;
+        Ok(matching_chunks(&sums, &self.sums, self.chunk_bytes))
     }
 
-    /// Returns the checksum list in the format that [`matching_ranges`] takes.
-    pub(crate) fn list(&self) -> Vec<u64> {
-        [&[self.chunk_bytes, self.key.seed()], &self.sums[..]].concat()
+    /// Notes that the receiver may have anything in these blocks.
+    pub(crate) fn forget(&mut self, blocks: &BlockSet) {
+        self.partial = None;
+        for run in blocks.runs() {
+            let end = to_usize(run.end.div_ceil(self.chunk_bytes)).min(self.sums.len());
+            self.sums[to_usize(run.start / self.chunk_bytes).min(end)..end].fill(UNKNOWN);
+        }
     }
 
     /// Tracks, on the sending node, how a message of the volume stream changes the receiver's copy. Each
@@ -65,7 +74,7 @@ impl SentChecksums {
         }
     }
 
-    fn resize(&mut self, size_bytes: u64) {
+    pub(crate) fn resize(&mut self, size_bytes: u64) {
         if self.chunk_bytes != chunk_bytes(size_bytes) {
             *self = Self { chunk_bytes: chunk_bytes(size_bytes), ..Self::default() };
         }
@@ -86,31 +95,6 @@ impl SentChecksums {
             (self.partial, at) = (sum.map(|sum| (end, sum)), end);
         }
     }
-}
-
-/// Computes the checksum list of a volume's disk image: the chunk size, a new key, and one checksum per chunk.
-pub(crate) fn checksum_list(image: &File, path: &Path, size_bytes: u64) -> Result<Vec<u64>, VolumeIoError> {
-    let part_bytes = chunk_bytes(size_bytes);
-    let key = ChecksumKey::default();
-    let sums = checksum_chunks(image, path, size_bytes, part_bytes, &key)?;
-    Ok([&[part_bytes, key.seed()], &sums[..]].concat())
-}
-
-/// Returns the byte ranges in which a volume's disk image matches the checksum list `list`. The list comes
-/// from another node and is untrusted.
-pub(crate) fn matching_ranges(
-    image: &File,
-    path: &Path,
-    size_bytes: u64,
-    list: &[u64],
-) -> Result<Vec<Range<u64>>, VolumeIoError> {
-    let &[part_bytes, seed, ref others @ ..] = list else { return Ok(Vec::new()) };
-    if !part_bytes.is_power_of_two() || part_bytes < BLOCK_BYTES {
-        return Ok(Vec::new());
-    }
-    let size_bytes = size_bytes.min(part_bytes.saturating_mul(others.len() as u64));
-    let sums = checksum_chunks(image, path, size_bytes, part_bytes, &ChecksumKey::from_seed(seed))?;
-    Ok(matching_chunks(&sums, others, part_bytes))
 }
 
 /// Returns the size of the chunks in which a disk image of `size_bytes` is checksummed. It is a power of two,
@@ -135,8 +119,7 @@ fn checksum_chunks(
 ) -> Result<Vec<u64>, VolumeIoError> {
     drop_page_cache(image, path, None)?;
     let mut sums = vec![0; to_usize(size_bytes.div_ceil(part_bytes))];
-    let mut blocks = BlockSet::default();
-    blocks.insert(0..size_bytes);
+    let blocks = BlockSet::full(size_bytes);
     let mut reader = ImageReader::new(image, path, size_bytes);
     while let Some(record) = reader.next(&blocks)? {
         if let StreamRecord::Data { offset, data } = record {
@@ -185,8 +168,10 @@ mod tests {
             (&[(8192, ones), (MIB, ones), (2 * MIB, zeroes)], vec![4096, 8192, 2 * MIB, 3 * MIB]),
             (&[(4096, ones), (16384, zeroes), (MIB, ones), (3 * MIB, ones)], vec![16384]),
         ] {
-            let list = checksum_list(&image(content), path, SIZE).unwrap();
-            let same = matching_ranges(&image(&base), path, SIZE, &list).unwrap();
+            let mut sent = SentChecksums::default();
+            sent.resize(SIZE);
+            sent.sums = checksum_chunks(&image(content), path, SIZE, 4096, &sent.key).unwrap();
+            let same = sent.matching_ranges(&image(&base), path, SIZE).unwrap();
             let differs = |at: &u64| !same.iter().any(|part| part.contains(at));
             let found: Vec<_> = (0..SIZE / 4096).map(|block| block * 4096).filter(differs).collect();
             assert_eq!(found, expected, "{content:?}");
@@ -211,32 +196,12 @@ mod tests {
         }
         let mut expected = [0; 4];
         add(&sent.key, &mut expected, 16384, 20480, ones);
-        assert_eq!(
-            sent.list()[..8],
-            [16384, sent.key.seed(), UNKNOWN, expected[1], expected[2], 0, UNKNOWN, 0]
-        );
+        assert_eq!(sent.sums[..6], [UNKNOWN, expected[1], expected[2], 0, UNKNOWN, 0]);
         sent.update(StreamRecord::Start { round: 1, size_bytes: 2 * size_bytes });
         assert!(
             sent.sums.iter().all(|sum| *sum == UNKNOWN),
             "a new chunk size should invalidate all checksums"
         );
-    }
-
-    #[test]
-    fn tolerates_malformed_lists() {
-        let image = image(&[]);
-        let same = |list: &[u64]| matching_ranges(&image, Path::new("image"), SIZE, list).unwrap().len();
-        for (list, expected) in [
-            (&[][..], 0),
-            (&[0, 9, 0], 0),
-            (&[5000, 9, 0], 0),
-            (&[4096], 0),
-            (&[4096, 9, 0, 7], 1),
-            (&[1 << 63, 9, 0, 0, 0], 1),
-            (&[MIB, 9, 0, 0, 0, 0, 0, 0], 4),
-        ] {
-            assert_eq!(same(list), expected, "{list:?}");
-        }
     }
 
     #[test]

@@ -88,6 +88,13 @@ impl<'a> ImageReader<'a> {
     }
 }
 
+/// Opens a volume's disk image for reading and returns it with its size in bytes.
+pub(crate) fn open(path: &Path) -> Result<(File, u64), VolumeIoError> {
+    let file = File::open(path).map_err(failed("open", path))?;
+    let size_bytes = file.metadata().map_err(failed("stat", path))?.len();
+    Ok((file, size_bytes))
+}
+
 /// Drops a disk image's pages from the page cache, up to the offset `end` or entirely. Dirty pages stay, and
 /// the kernel starts writing them back.
 pub(crate) fn drop_page_cache(

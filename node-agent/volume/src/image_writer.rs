@@ -1,5 +1,4 @@
-//! Writes received data and hole records into a volume's disk image. Records are untrusted, and nothing is
-//! written beyond the image's end.
+//! Writes data and hole records into a volume's disk image.
 
 use std::fs::{File, OpenOptions};
 use std::ops::Range;
@@ -8,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::blocks::BLOCK_BYTES;
+use crate::blocks::{BLOCK_BYTES, BlockSet};
 use crate::error::{VolumeIoError, failed};
 use crate::image_reader::drop_page_cache;
 use crate::stream::StreamRecord;
@@ -57,38 +56,44 @@ impl ImageWriter {
         self.cached
     }
 
-    /// Extends the volume's disk image to `size_bytes` with a hole.
+    /// Truncates the volume's disk image, or extends it with a hole.
     pub(crate) fn set_len(&mut self, size_bytes: u64) -> Result<(), VolumeIoError> {
-        self.image.set_len(size_bytes).map_err(failed("extend", &self.path))?;
+        if size_bytes != self.size_bytes {
+            self.image.set_len(size_bytes).map_err(failed("resize", &self.path))?;
+        }
         self.size_bytes = size_bytes;
         Ok(())
     }
 
-    /// Applies a received record to the disk image, by writing its data or punching a hole, and returns the
-    /// byte range. Returns `None` if the range is empty, unaligned or out of bounds.
-    pub(crate) fn write(&mut self, record: StreamRecord<'_>) -> Result<Option<Range<u64>>, VolumeIoError> {
-        let Some(range) = record.range().filter(|range| is_within(range, self.size_bytes)) else {
-            return Ok(None);
-        };
+    pub(crate) fn file(&self) -> &File {
+        &self.image
+    }
+
+    /// Whether an untrusted record covers whole blocks of the image.
+    pub(crate) fn fits(&self, record: StreamRecord<'_>) -> bool {
+        record.range().is_some_and(|range| is_within(&range, self.size_bytes))
+    }
+
+    /// Writes a record's data or punches its hole.
+    pub(crate) fn write(&mut self, record: StreamRecord<'_>) -> Result<(), VolumeIoError> {
         if let StreamRecord::Data { offset, data } = record {
             self.image.write_all_at(data, offset).map_err(failed("write to", &self.path))?;
             self.cached += data.len() as u64;
-        } else {
+        } else if let StreamRecord::Hole { offset, bytes } = record {
             let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            fallocate(&self.image, mode, range.start, range.end - range.start)
-                .map_err(failed("punch a hole in", &self.path))?;
+            fallocate(&self.image, mode, offset, bytes).map_err(failed("punch a hole in", &self.path))?;
         }
         if self.cached > CACHED_BYTES_MAX {
             self.write_back()?;
         }
-        Ok(Some(range))
+        Ok(())
     }
 
-    /// Allocates disk space for a byte range of the volume's disk image, even beyond its end, without
-    /// changing its contents.
-    pub(crate) fn reserve(&self, range: Range<u64>) -> Result<(), VolumeIoError> {
-        fallocate(&self.image, FallocateFlags::KEEP_SIZE, range.start, range.end - range.start)
-            .map_err(failed("reserve disk space for", &self.path))
+    pub(crate) fn punch(&mut self, holes: &BlockSet) -> Result<(), VolumeIoError> {
+        for run in holes.runs() {
+            self.write(StreamRecord::Hole { offset: run.start, bytes: run.end - run.start })?;
+        }
+        Ok(())
     }
 
     /// Flushes the data of the volume's image file to disk.

@@ -6,33 +6,27 @@
 //! about containers or clusters. It requires root, Linux 6.1 and e2fsprogs, and all of its functions block.
 //! The layers of a container's root are such images too ([`LayerDisk`]).
 //!
-//! A volume migrates at the block level, in pre-copy rounds. The first round sends everything, and each later
-//! one the blocks that the kernel reports as written since. The container is then frozen while the remainder
-//! is sent:
+//! A volume is copied at the block level, into a replica. The first round sends what the replica lacks, and
+//! each later one the blocks that the kernel reports as written since. The remainder is sent while the volume is
+//! frozen, which completes a crash-consistent snapshot. After any failure, the replica holds the last one.
 //!
 //! ```text
-//! sender:   open -> send_while, ... -> (container frozen) sync -> freeze -> send_final -> unmount
-//! receiver: open -> apply, ...                                              apply      -> finish -> mount
+//! sender:  link ------------> resync -> { send_while, ... -> freeze -> send_final -----------> confirm } ...
+//! replica:      start_resync         -> { receive, ...                 receive    -> commit            } ...
 //! ```
+//!
+//! A migration sends one such snapshot of a frozen container, and swaps the roles ([`LocalReplica::promote`],
+//! [`BlockSender::demote`]). On failure, drop [`VolumeFreezeGuard`] first, because it blocks all writers.
 //!
 //! Every round checks the tracked writes against the device's counters. If they differ, it compares checksums instead
 //! ([`BlockSender::on_gap`]).
-//!
-//! The copy has the same files with the same inode numbers. On failure, drop [`VolumeFreezeGuard`] first, because it
-//! blocks all writers. Then resume the container and delete the copy.
-//!
-//! Another node can keep a replica of a volume that stays in use. The replica receives periodic snapshots.
-//! After any failure it holds the last complete one, which is crash-consistent:
-//!
-//! ```text
-//! sender:  open -> resync       -> { send_while, ... -> freeze -> send_final -> thaw   } -> ...
-//! replica: open -> start_resync -> { receive, ...                 receive    -> commit } -> ...
-//! ```
 //!
 //! [`BlockReceiver`] and [`LocalReplica`] check that a stream is intact and within its limits. They don't validate the
 //! file system in it, which the target's kernel later mounts. Accept volumes only from nodes that are trusted
 //! to run code as root on this one.
 
+mod at_rest;
+mod baseline;
 mod blocks;
 mod checksums;
 mod counters;
@@ -42,6 +36,7 @@ mod image;
 mod image_reader;
 mod image_writer;
 mod layer;
+mod link;
 mod loop_device;
 mod mount;
 mod replica;
@@ -52,7 +47,10 @@ mod sys;
 mod target;
 mod trace;
 mod tracker;
+mod undo;
 
+pub use at_rest::ImageAtRest;
+pub use baseline::BYTES_PER_CHECKSUM_BYTE;
 pub use counters::Sectors;
 pub use error::VolumeIoError;
 pub use image::{
@@ -61,13 +59,14 @@ pub use image::{
 };
 pub use layer::LayerDisk;
 pub use layer::has_errors;
+pub use link::{LinkId, ReplicaLink};
 pub use loop_device::{AttachError, CHOSEN_MINORS, LoopDevice};
 pub use mount::{
     FilesystemUsage, LOOP_MAJOR, MountError, Provisioning, VolumeFreezeGuard, freeze, mount, mount_device,
     sync, thaw, unmount, usage,
 };
-pub use replica::{LocalReplica, ReceivedRound, VolumeReplicaError};
-pub use source::{BlockSender, SendError, send_at_rest};
+pub use replica::{LocalReplica, ReceivedRound, VolumeReplicaError, recover_replica};
+pub use source::{BlockSender, SendError};
 pub use stream::StreamError;
 pub use target::{ApplyError, BlockReceiver};
 pub use trace::remove_stale_traces;

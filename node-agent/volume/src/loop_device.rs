@@ -14,7 +14,7 @@
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -122,7 +122,7 @@ impl LoopDevice {
     }
 
     /// Finds the loop device backed by `image`, if any.
-    pub(crate) fn find(image: &Path) -> Result<Option<Self>, VolumeIoError> {
+    pub fn find(image: &Path) -> Result<Option<Self>, VolumeIoError> {
         let wanted = fs::metadata(image).map_err(failed("stat", image))?;
         for index in device_indexes()?.into_iter().filter(|index| Self::is_taken(*index)) {
             // Open read-only: some devices are read-only, and udev probes every device that was opened for
@@ -197,6 +197,16 @@ impl LoopDevice {
             Err(cause) if is_gone(&cause) => Ok(None),
             Err(cause) => Err(failed("open", &path)(cause)),
         }
+    }
+
+    /// Whether no file system uses the device, in any mount namespace.
+    pub(crate) fn is_unmounted(&self) -> bool {
+        File::options().read(true).custom_flags(libc::O_EXCL).open(&self.path).is_ok()
+    }
+
+    /// Forgets what has been read from the device, for example by udev. The image may have changed since.
+    pub(crate) fn drop_cache(&self) -> Result<(), VolumeIoError> {
+        sys::flush_buffers(&self.file).map_err(failed("drop the cache of", &self.path))
     }
 
     /// Updates the loop device's capacity to the current size of its backing file.

@@ -122,7 +122,7 @@ pub fn mount(image: &Path, dir: &Path) -> Result<(), MountError> {
     mount_device(&LoopDevice::ensure(image)?, Provisioning::Thin, image, dir)
 }
 
-/// Like [`mount`], for an image that is already attached to `device`. It may have grown since.
+/// Like [`mount`], for an image that is already attached to `device`. It may have changed since.
 ///
 /// # Errors
 /// As for [`mount`], and if the disk has too little free space for a thick image.
@@ -140,6 +140,7 @@ pub fn mount_device(
     }
     provisioning.allocate(image, image.metadata().map_err(failed("stat", image))?.len())?;
     device.refresh_capacity()?;
+    device.drop_cache()?;
     let volume = mount_detached(device, image, provisioning)?;
     move_mount(
         &volume,

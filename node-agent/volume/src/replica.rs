@@ -4,17 +4,21 @@
 //! of which only the last requires the freeze. The replica switches to the snapshot once all rounds are on
 //! disk and the snapshots of all of the task's volumes (its consistency group) are committed together.
 
-use std::io::Read;
+use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-use crate::VolumeRoundStats;
-use crate::checksums::checksum_list;
-use crate::error::VolumeIoError;
+use crate::blocks::{BLOCK_BYTES, BlockSet};
+use crate::error::{VolumeIoError, failed};
+use crate::image_writer::ImageWriter;
+use crate::link::{FileStamp, LinkId, ReplicaLink};
 use crate::loop_device::LoopDevice;
-use crate::replica_files::{ReplicaFiles, open, remove, write_commit_record};
+use crate::replica_files::{ReplicaFiles, exists, remove, rename, write_commit_record};
+use crate::source::{BlockSender, SendError};
 use crate::target::{ApplyError, BlockReceiver};
+use crate::undo::UndoLog;
+use crate::{VolumeRoundStats, baseline};
 
 /// An error while opening a volume replica or applying a round of changed blocks to it.
 #[derive(Debug, Error)]
@@ -29,6 +33,8 @@ pub enum VolumeReplicaError {
     /// have skipped blocks that the volume replica lacks.
     #[error("volume replica {image} cannot accept changed blocks: the sender must first resynchronize it")]
     NotStarted { image: PathBuf },
+    #[error("another program has modified or deleted volume replica {image}")]
+    Modified { image: PathBuf },
     /// A round of changed blocks could not be applied to the volume replica.
     #[error(transparent)]
     Round(#[from] ApplyError),
@@ -55,157 +61,273 @@ pub struct LocalReplica {
     max_bytes: u64,
     /// Whether the replica's disk image holds a complete snapshot of the volume.
     has_snapshot: bool,
-    /// Number of the next round of blocks expected from the volume's sender, or `None` until
-    /// [`LocalReplica::start_resync`] is called.
-    next_round: Option<u64>,
-    /// Receives the blocks of the volume snapshot that is being transferred.
-    arriving: Option<BlockReceiver>,
+    link: ReplicaLink,
+    /// `None` until [`LocalReplica::start_resync`], and after an error.
+    session: Option<Session>,
+    is_paced: bool,
+}
+
+/// The transfer from one sender.
+#[derive(Debug)]
+struct Session {
+    /// Takes effect with the first commit.
+    link: LinkId,
+    next_round: u64,
+    /// Set while a snapshot is arriving.
+    receiver: Option<BlockReceiver>,
+}
+
+/// Completes or undoes an interrupted snapshot of a former replica, so that its image can be used.
+///
+/// # Errors
+/// Fails if the replica is open, or on I/O errors.
+pub fn recover_replica(dir: &Path) -> Result<(), VolumeReplicaError> {
+    let files = lock(dir)?;
+    // A volume that was just unmounted may still be attached.
+    if files.needs_recovery()? {
+        refuse_attached(&files.image)?;
+    }
+    files.recover()?;
+    Ok(())
 }
 
 impl LocalReplica {
-    /// Opens the volume replica in the existing directory `dir`. Completes a snapshot commit that a crash
-    /// interrupted, and discards a partially received snapshot.
+    /// Opens the replica in the existing directory `dir`, and recovers from an interrupted snapshot. The
+    /// received part of a first snapshot is kept.
     ///
     /// `max_bytes` is the maximum volume size. While a snapshot is being received, the replica can use twice
     /// that much disk space.
     ///
     /// # Errors
-    /// Fails if the replica is already open, if a commit must be completed while the image is mounted, or on
-    /// I/O errors.
-    pub fn open(dir: &Path, max_bytes: u64) -> Result<Self, VolumeReplicaError> {
-        let files =
-            ReplicaFiles::lock(dir)?.ok_or_else(|| VolumeReplicaError::Busy { dir: dir.to_owned() })?;
-        let mut copy = Self { files, max_bytes, has_snapshot: false, next_round: None, arriving: None };
-        copy.recover()?;
-        Ok(copy)
+    /// Fails if the replica is already open or mounted, or on I/O errors.
+    pub fn open(dir: &Path, max_bytes: u64, link: ReplicaLink) -> Result<Self, VolumeReplicaError> {
+        let files = lock(dir)?;
+        refuse_attached(&files.image)?;
+        refuse_attached(&files.arriving)?;
+
+        let has_snapshot = exists(&files.image)?;
+        let mut replica = Self { files, max_bytes, has_snapshot, link, session: None, is_paced: false };
+        replica.reset()?;
+        Ok(replica)
     }
 
-    /// Starts resynchronizing the volume replica with a new sender, and discards any incomplete snapshot.
-    /// Returns the checksums that the sender needs for [`BlockSender::resync`]: at most 2 MiB, and empty if
-    /// there is no snapshot yet. Reads the whole disk image.
+    /// Treats the image as a mere base for the next snapshot, which then needs no undo log.
+    pub fn forget_snapshot(&mut self) -> Result<(), VolumeReplicaError> {
+        if self.has_snapshot {
+            self.reset()?;
+            rename(&self.files.image, &self.files.arriving)?;
+            self.reset()?;
+        }
+        Ok(())
+    }
+
+    /// Undoes any incomplete snapshot, and writes the baseline for [`BlockSender::resync`]. That reads the
+    /// whole image, unless this replica is the other end of the sender's [`BlockSender::link`].
     ///
     /// Call this before each sender's first round, and after any error.
-    ///
-    /// # Errors
-    /// Fails if the image is mounted, or on I/O errors.
-    ///
-    /// [`BlockSender::resync`]: crate::BlockSender::resync
-    pub fn start_resync(&mut self) -> Result<Vec<u64>, VolumeReplicaError> {
-        (self.next_round, self.arriving) = (None, None);
-        self.refuse_mounted()?;
-        self.recover()?;
-        let sums = if self.has_snapshot {
-            let (image, size_bytes) = open(&self.files.image)?;
-            checksum_list(&image, &self.files.image, size_bytes)?
+    pub fn start_resync(
+        &mut self,
+        link: Option<LinkId>,
+        out: &mut impl Write,
+    ) -> Result<(), VolumeReplicaError> {
+        self.reset()?;
+
+        let own = self.link.lock().id;
+        let link = if let Some(link) = link
+            && own == Some(link)
+        {
+            let diverged = self.link.lock().diverged.clone();
+            baseline::write_diverged(out, link, &diverged)
+                .map_err(failed("send the changes of", self.path()))?;
+            link
         } else {
-            Vec::new()
+            self.link.lock().id = None;
+            let link = LinkId::random();
+            baseline::write_checksums(out, link, self.path())?;
+            link
         };
-        self.next_round = Some(0);
-        Ok(sums)
+
+        self.session = Some(Session { link, next_round: 0, receiver: None });
+        Ok(())
+    }
+
+    /// Makes the following rounds sync often. That is slower, but tasks on the same disk would otherwise
+    /// wait for many megabytes in each fsync(2).
+    pub fn set_paced(&mut self, is_paced: bool) {
+        self.is_paced = is_paced;
     }
 
     /// Receives one round of changed volume blocks without reading past its end. The round from
     /// [`BlockSender::send_final`] completes a volume snapshot.
     ///
     /// # Errors
-    /// Fails if the stream is corrupt or invalid, or the disk is full. The replica is then unchanged.
-    ///
-    /// [`BlockSender::send_final`]: crate::BlockSender::send_final
+    /// Fails if the stream is corrupt or invalid, or the disk is full. The replica keeps its last snapshot.
     pub fn receive(&mut self, round: impl Read) -> Result<ReceivedRound, VolumeReplicaError> {
-        // Take both fields, so that a failure discards the snapshot and rejects further rounds.
-        let (arriving, number) = (self.arriving.take(), self.next_round.take());
-        let number =
-            number.ok_or_else(|| VolumeReplicaError::NotStarted { image: self.files.image.clone() })?;
-        let taken = self.receive_round(arriving, number, round);
-        if taken.is_ok() {
-            self.next_round = Some(number + 1);
-        } else {
-            // Free the staging file's disk space. If this fails, the next resync removes the file.
-            let _ = remove(&self.files.arriving);
-        }
-        taken
+        self.change(|replica, session| {
+            let receiver = match &mut session.receiver {
+                Some(receiver) => receiver,
+                None => session.receiver.insert(replica.start_snapshot(session.next_round)?),
+            };
+            receiver.set_paced(replica.is_paced);
+            let summary = receiver.apply(round)?;
+            session.next_round += 1;
+            Ok(ReceivedRound { summary, completes_snapshot: receiver.is_complete() })
+        })
     }
 
-    /// Commits the received snapshots of a group of volume replicas atomically: even after a crash, either
-    /// all replicas are updated or none. The replicas must be on the same file system.
+    /// Makes the file at [`Self::path`] equal to the received snapshot, so that it can be verified. Unless
+    /// a commit follows, the next sender compares checksums.
+    pub fn prepare_verification(&mut self) -> Result<(), VolumeReplicaError> {
+        self.link.lock().id = None;
+        self.change(|_, session| Ok(session.receiver.as_mut().map_or(Ok(()), BlockReceiver::punch_holes)?))
+    }
+
+    /// Commits the received snapshots of a group of volume replicas atomically: even after a crash, no two
+    /// have different snapshots. The replicas must be on the same file system.
     ///
     /// # Errors
-    /// Fails if a snapshot is incomplete or the disk is full; all replicas are then unchanged. After an I/O
-    /// error past the commit point, a replica has no [`LocalReplica::image`] until [`LocalReplica::start_resync`] or
-    /// [`LocalReplica::open`] completes the commit.
+    /// Fails if a snapshot is incomplete, or on I/O errors.
     pub fn commit(group: &mut [LocalReplica]) -> Result<(), VolumeReplicaError> {
-        let Some(first) = group.first() else { return Ok(()) };
-        let record = first.files.new_commit_record_path()?;
-        let prepared = group.iter_mut().try_for_each(|replica| replica.prepare(&record));
-        let decided = prepared.and_then(|()| Ok(write_commit_record(&record)?));
-        // Recovery rolls forward if the record exists, and back if it doesn't.
-        let recovered: Vec<_> = group.iter_mut().map(Self::finish_commit).collect();
-        let recovered: Result<(), VolumeReplicaError> = recovered.into_iter().collect();
-        if decided.is_err() || recovered.is_err() {
-            group.iter_mut().for_each(|replica| (replica.next_round, replica.arriving) = (None, None));
+        let committed = Self::try_commit(group);
+        if committed.is_err() {
+            for replica in group {
+                let _is_repeated_before_any_use = replica.reset();
+            }
         }
-        decided.and(recovered)?;
-        Ok(remove(&record)?)
+        committed
     }
 
-    /// Returns the path of the volume replica's disk image, if it holds a complete snapshot. Drop the replica
-    /// before mounting or renaming the image.
+    /// Returns the path of the volume replica's disk image, if it has a snapshot.
     #[must_use]
     pub fn image(&self) -> Option<PathBuf> {
         self.has_snapshot.then(|| self.files.image.clone())
     }
 
-    fn receive_round(
-        &mut self,
-        arriving: Option<BlockReceiver>,
-        number: u64,
-        round: impl Read,
-    ) -> Result<ReceivedRound, VolumeReplicaError> {
-        let mut arriving = match arriving {
-            Some(arriving) => arriving,
-            None => self.start_snapshot(number)?,
-        };
-        let summary = arriving.apply(round)?;
-        let completes_snapshot = arriving.is_complete();
-        self.arriving = Some(arriving);
-        Ok(ReceivedRound { summary, completes_snapshot })
+    /// Returns the file that receives the blocks. A commit may rename it, but doesn't replace it.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        if self.has_snapshot { &self.files.image } else { &self.files.arriving }
     }
 
-    fn start_snapshot(&self, round: u64) -> Result<BlockReceiver, VolumeReplicaError> {
-        let size_bytes = if self.has_snapshot { open(&self.files.image)?.1 } else { 0 };
-        Ok(BlockReceiver::open_at_round(&self.files.arriving, self.max_bytes, size_bytes, round)?)
+    /// Starts tracking `device`, from which this replica will be mounted at `dir`.
+    pub fn prepare_sender(&self, device: &LoopDevice, dir: &Path) -> Result<BlockSender, SendError> {
+        BlockSender::before_mount(self.path(), &self.files.image, dir, device)
     }
 
-    fn prepare(&mut self, record: &Path) -> Result<(), VolumeReplicaError> {
-        let incomplete = || ApplyError::Incomplete { image: self.files.image.clone() };
-        let mut arriving = self.arriving.take().ok_or_else(incomplete)?;
-        arriving.finish()?;
-        Ok(self.files.prepare(self.has_snapshot.then(|| arriving.received()), record)?)
+    /// Passes the link to the result of [`Self::prepare_sender`], between the commit and the mount.
+    pub fn promote(&self, sender: &mut BlockSender) -> Result<(), SendError> {
+        sender.inherit(self.link.lock().id.take())
     }
 
-    /// Fails if the image is gone, since the sender would go on sending only changes.
+    fn try_commit(group: &mut [LocalReplica]) -> Result<(), VolumeReplicaError> {
+        let holes = group.iter_mut().map(Self::sync).collect::<Result<Vec<_>, _>>()?;
+
+        // A frozen task may be waiting, so the usual cases do without the syncs of two phases.
+        let is_one_step = matches!(&holes[..], [holes] if holes.is_empty());
+        if is_one_step || group.iter().all(|replica| !replica.has_snapshot) {
+            group.iter().try_for_each(|replica| replica.files.roll_forward())?;
+            return group.iter_mut().try_for_each(Self::finish_commit);
+        }
+
+        let record = group[0].files.new_commit_record_path()?;
+        for (replica, holes) in group.iter().zip(&holes) {
+            replica.files.prepare(holes, &record)?;
+        }
+        write_commit_record(&record)?;
+        group.iter_mut().try_for_each(Self::finish_commit)?;
+        Ok(remove(&record)?)
+    }
+
+    /// Returns the holes that the snapshot still lacks.
+    fn sync(&mut self) -> Result<BlockSet, VolumeReplicaError> {
+        self.change(|replica, session| {
+            let incomplete = || ApplyError::Incomplete { image: replica.files.image.clone() };
+            let mut receiver = session.receiver.take().ok_or_else(incomplete)?;
+            receiver.finish()?;
+            Ok(receiver.into_holes())
+        })
+    }
+
     fn finish_commit(&mut self) -> Result<(), VolumeReplicaError> {
-        self.recover()?;
-        open(&self.files.image)?;
+        self.has_snapshot = self.files.recover()?;
+        if !self.has_snapshot {
+            return Err(VolumeReplicaError::Modified { image: self.files.image.clone() });
+        }
+        self.restamp();
+
+        let mut link = self.link.lock();
+        link.id = self.session.as_ref().map(|session| session.link);
+        link.diverged = BlockSet::default();
         Ok(())
     }
 
-    fn recover(&mut self) -> Result<(), VolumeReplicaError> {
-        self.has_snapshot = false;
-        // Check only if there is something to write, because a volume that was just unmounted may still be
-        // attached.
-        if self.files.has_pending_commit()? {
-            self.refuse_mounted()?;
+    fn start_snapshot(&self, round: u64) -> Result<BlockReceiver, VolumeIoError> {
+        let image = ImageWriter::open(self.path())?;
+        let undo = if self.has_snapshot { Some(UndoLog::create(&self.files.undo, &image)?) } else { None };
+        Ok(BlockReceiver::at_round(image, undo, self.max_bytes, round))
+    }
+
+    /// Runs a step that may write to the image. A failure ends the session.
+    fn change<T>(
+        &mut self,
+        step: impl FnOnce(&Self, &mut Session) -> Result<T, VolumeReplicaError>,
+    ) -> Result<T, VolumeReplicaError> {
+        let image = self.files.image.clone();
+        let Some(mut session) = self.session.take() else {
+            return Err(VolumeReplicaError::NotStarted { image });
+        };
+
+        let result = if self.is_modified() {
+            self.link.lock().id = None;
+            Err(VolumeReplicaError::Modified { image })
+        } else {
+            step(self, &mut session)
+        };
+        self.restamp();
+
+        if result.is_ok() {
+            self.session = Some(session);
+        } else {
+            let _is_repeated_before_any_use = self.reset();
+        }
+        result
+    }
+
+    /// Ends the session, and returns to the last committed snapshot.
+    fn reset(&mut self) -> Result<(), VolumeIoError> {
+        self.session = None;
+        if self.is_modified() {
+            self.link.lock().id = None;
         }
         self.has_snapshot = self.files.recover()?;
+
+        let path = self.path();
+        let mut image = if exists(path)? { ImageWriter::open(path)? } else { ImageWriter::create(path)? };
+        image.set_len(image.size_bytes().next_multiple_of(BLOCK_BYTES))?;
+        self.link.lock().stamp = FileStamp::of(path);
         Ok(())
     }
 
-    fn refuse_mounted(&self) -> Result<(), VolumeReplicaError> {
-        let image = &self.files.image;
-        if image.exists() && LoopDevice::find(image)?.is_some() {
-            return Err(VolumeReplicaError::Mounted { image: image.clone() });
-        }
-        Ok(())
+    fn is_modified(&self) -> bool {
+        FileStamp::of(self.path()).is_none_or(|now| self.link.lock().stamp != Some(now))
     }
+
+    /// Accepts the changes that this replica has just made.
+    fn restamp(&self) {
+        let now = FileStamp::of(self.path());
+        let mut link = self.link.lock();
+        // The writes have missed a file that has replaced the image meanwhile.
+        link.stamp = now.filter(|now| link.stamp.is_some_and(|before| before.inode == now.inode));
+    }
+}
+
+fn lock(dir: &Path) -> Result<ReplicaFiles, VolumeReplicaError> {
+    ReplicaFiles::lock(dir)?.ok_or_else(|| VolumeReplicaError::Busy { dir: dir.to_owned() })
+}
+
+fn refuse_attached(image: &Path) -> Result<(), VolumeReplicaError> {
+    if image.exists() && LoopDevice::find(image)?.is_some() {
+        return Err(VolumeReplicaError::Mounted { image: image.to_owned() });
+    }
+    Ok(())
 }

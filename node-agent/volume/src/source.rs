@@ -14,18 +14,20 @@
 
 use std::fmt;
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
 use crate::VolumeRoundStats;
+use crate::baseline::BaselineReader;
 use crate::blocks::BlockSet;
-use crate::checksums::{SentChecksums, matching_ranges};
+use crate::checksums::SentChecksums;
 use crate::counters::Sectors;
 use crate::error::{VolumeIoError, failed};
 use crate::extents::Extents;
-use crate::image_reader::{ImageReader, drop_page_cache};
+use crate::image_reader::{ImageReader, drop_page_cache, open};
+use crate::link::{FileStamp, LinkId, LinkState, ReplicaLink};
 use crate::loop_device::LoopDevice;
 use crate::mount::{MountError, VolumeFreezeGuard, open_volume, sync};
 use crate::stream::{RecordWriter, StreamRecord};
@@ -45,6 +47,8 @@ pub enum SendError {
     NotFrozen { dir: PathBuf },
     #[error("failed to track writes to the volume")]
     Track(#[from] TrackError),
+    #[error("writes to the volume were missed, so it must be compared with its replica; try again")]
+    Gap,
     /// The volume's disk image could not be read.
     #[error(transparent)]
     Failed(#[from] VolumeIoError),
@@ -59,32 +63,6 @@ pub enum SendError {
     /// unknown.
     #[error("an earlier round of this volume transfer failed; restart the transfer")]
     Poisoned,
-}
-
-/// Sends an unmounted volume in a single round, skipping the chunks that match the receiver's checksums
-/// `sums` (see [`BlockSender::resync`]).
-///
-/// # Errors
-/// Fails if the image can't be read or is modified meanwhile (for example by mounting it), or if writing to
-/// `out` fails.
-pub fn send_at_rest(path: &Path, sums: &[u64], out: &mut impl Write) -> Result<VolumeRoundStats, SendError> {
-    let image = File::open(path).map_err(failed("open", path))?;
-    let written = || image.metadata().and_then(|image| image.modified()).map_err(failed("stat", path));
-    let before = written()?;
-    let size_bytes = image.metadata().map_err(failed("stat", path))?.len();
-    let mut all = BlockSet::default();
-    all.insert(0..size_bytes);
-    matching_ranges(&image, path, size_bytes, sums)?.into_iter().for_each(|part| all.remove(part));
-    let mut out = RecordWriter::new(out);
-    out.write(StreamRecord::Start { round: 0, size_bytes }).map_err(SendError::Send)?;
-    let mut reader = ImageReader::new(&image, path, size_bytes);
-    while let Some(record) = reader.next(&all)? {
-        out.write(record).map_err(SendError::Send)?;
-    }
-    if written()? != before {
-        return Err(SendError::Modified { image: path.to_owned() });
-    }
-    out.finish(true).map_err(SendError::Send)
 }
 
 /// Sends a mounted volume's blocks in rounds, each with the blocks written since the previous one. After a
@@ -104,8 +82,20 @@ pub struct BlockSender {
     sent: SentChecksums,
     /// Blocks that are missing or outdated in the receiver's copy of the volume.
     dirty: BlockSet,
+    /// Blocks that have been sent, but that the receiver may still undo.
+    unconfirmed: BlockSet,
+    link: Option<Link>,
     rounds: u64,
     poisoned: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Link {
+    id: LinkId,
+    /// An image of another size may have been resized offline, which isn't tracked.
+    size_bytes: u64,
+    /// Whether the link comes from a replica, so that the sender has no checksums of its own.
+    is_inherited: bool,
 }
 
 struct GapHandler(Box<dyn Fn(TrackingGap) + Send>);
@@ -130,10 +120,22 @@ impl BlockSender {
         if LoopDevice::find(path)?.is_none_or(|device| device.number != device_number) {
             return Err(SendError::OtherVolume { image: path.to_owned(), dir: dir.to_owned() });
         }
-        let image = File::open(path).map_err(failed("open", path))?;
+        Self::start(path, dir, device_number, buffer_kib)
+    }
+
+    /// `file` will have been renamed to `image` by the time that it is mounted.
+    pub(crate) fn before_mount(
+        file: &Path,
+        image: &Path,
+        dir: &Path,
+        device: &LoopDevice,
+    ) -> Result<Self, SendError> {
+        Ok(Self { path: image.to_owned(), ..Self::start(file, dir, device.number, TRACE_BUFFER_KIB)? })
+    }
+
+    fn start(path: &Path, dir: &Path, device_number: u64, buffer_kib: u32) -> Result<Self, SendError> {
         let tracker = WriteTracker::start(device_number, buffer_kib)?;
-        let mut dirty = BlockSet::default();
-        dirty.insert(0..image.metadata().map_err(failed("stat", path))?.len());
+        let (image, size_bytes) = open(path)?;
         Ok(Self {
             path: path.to_owned(),
             dir: dir.to_owned(),
@@ -143,7 +145,9 @@ impl BlockSender {
             on_gap: GapHandler(Box::new(drop)),
             collected_at: Sectors::default(),
             sent: SentChecksums::default(),
-            dirty,
+            dirty: BlockSet::full(size_bytes),
+            unconfirmed: BlockSet::default(),
+            link: None,
             rounds: 0,
             poisoned: false,
         })
@@ -157,21 +161,86 @@ impl BlockSender {
         Self { on_gap: GapHandler(Box::new(handler)), ..self }
     }
 
-    /// Restarts the transfer against a volume replica that has the checksums `sums` (from
-    /// [`LocalReplica::start_resync`]). The next round of blocks is number 0 and has only the chunks that
-    /// differ, plus any blocks written from now on.
+    /// Whether the volume is still mounted from the tracked device.
+    pub fn is_current(&self) -> bool {
+        open_volume(&self.dir).is_ok_and(|(_, number)| number == self.device_number)
+    }
+
+    /// Returns the link to offer to a replica, if no write has been missed. [`Self::resync`] must follow.
+    pub fn link(&mut self) -> Option<LinkId> {
+        self.poisoned = true;
+        self.link = match self.take_changes(Activity::Live) {
+            Ok((size_bytes, None)) => self.link.filter(|link| link.size_bytes == size_bytes),
+            Ok((_, Some(gap))) => {
+                (self.on_gap.0)(gap);
+                None
+            }
+            Err(_) => None,
+        };
+        self.link.map(|link| link.id)
+    }
+
+    /// Restarts the transfer from the `baseline` of [`crate::LocalReplica::start_resync`]. The next round is
+    /// number 0, and has only the blocks that may differ.
     ///
     /// # Errors
-    /// Fails if the image can't be read.
-    ///
-    /// [`LocalReplica::start_resync`]: crate::LocalReplica::start_resync
-    pub fn resync(&mut self, sums: &[u64]) -> Result<(), SendError> {
+    /// Fails if the baseline is invalid, or on I/O errors.
+    pub fn resync(&mut self, baseline: &mut impl Read) -> Result<(), SendError> {
         self.poisoned = true;
-        // As in a round, take the list of written blocks first and only then read the image from disk.
-        let (size_bytes, _) = self.take_changes(Activity::Live)?;
-        self.sent = SentChecksums::from_list(sums);
-        self.compare(size_bytes)?;
-        (self.rounds, self.poisoned) = (0, false);
+        let path = self.path.clone();
+        let (id, baseline) = BaselineReader::start(baseline, &path)?;
+
+        if let Some(link) = self.link
+            && link.id == id
+        {
+            self.dirty.merge(&baseline.diverged(link.size_bytes)?);
+            self.dirty.merge(&self.unconfirmed);
+        } else {
+            self.link = None;
+            // As in a round, take the list of written blocks first and only then read the image from disk.
+            let (size_bytes, _) = self.take_changes(Activity::Live)?;
+            self.sent.resize(size_bytes);
+            self.dirty = baseline.compare(&self.image, size_bytes, |record| self.sent.update(record))?;
+            self.unconfirmed = BlockSet::default();
+            self.link = Some(Link { id, size_bytes, is_inherited: false });
+        }
+
+        self.sent.forget(&self.dirty);
+        self.rounds = 0;
+        self.poisoned = false;
+        Ok(())
+    }
+
+    /// Notes that the replica has committed all that has been sent.
+    pub fn confirm(&mut self) {
+        self.unconfirmed = BlockSet::default();
+    }
+
+    /// Passes the link on to the unmounted image, which may become a replica. `device` must have been kept
+    /// open through the unmount.
+    pub fn demote(&mut self, device: &LoopDevice, replica: &ReplicaLink) {
+        if let Some(link) = self.link.take()
+            && device.number == self.device_number
+            && device.is_unmounted()
+            && self.size_bytes().is_ok_and(|size_bytes| size_bytes == link.size_bytes)
+            && let Ok(changes) = self.tracker.take(Activity::Frozen)
+            && changes.gap.is_none()
+        {
+            let mut diverged = changes.blocks;
+            diverged.merge(&self.dirty);
+            diverged.merge(&self.unconfirmed);
+            *replica.lock() = LinkState { id: Some(link.id), diverged, stamp: FileStamp::of(&self.path) };
+        }
+        self.poisoned = true;
+    }
+
+    /// Takes over the link of a replica that equals its other end.
+    pub(crate) fn inherit(&mut self, link: Option<LinkId>) -> Result<(), SendError> {
+        let size_bytes = self.size_bytes()?;
+        self.link = link.map(|id| Link { id, size_bytes, is_inherited: true });
+        self.sent.resize(size_bytes);
+        self.dirty = BlockSet::default();
+        self.poisoned = true;
         Ok(())
     }
 
@@ -268,11 +337,18 @@ impl BlockSender {
     fn collect(&mut self, activity: Activity) -> Result<u64, SendError> {
         // The tracker reports each change only once, so an error here loses changes.
         let was_poisoned = std::mem::replace(&mut self.poisoned, true);
+        let link = self.link.take();
+
         let (size_bytes, gap) = self.take_changes(activity)?;
         if let Some(gap) = gap {
             (self.on_gap.0)(gap);
+            if link.is_some_and(|link| link.is_inherited) {
+                return Err(SendError::Gap);
+            }
             self.compare(size_bytes)?;
         }
+
+        self.link = link;
         self.poisoned = was_poisoned;
         Ok(size_bytes)
     }
@@ -287,12 +363,16 @@ impl BlockSender {
         self.dirty.merge(&changes.blocks);
         self.collected_at = changes.counters;
         // Read the size last: if the image has grown since, writes to the new part are reported later.
-        Ok((self.image.metadata().map_err(failed("stat", &self.path))?.len(), changes.gap))
+        Ok((self.size_bytes()?, changes.gap))
+    }
+
+    fn size_bytes(&self) -> Result<u64, VolumeIoError> {
+        Ok(self.image.metadata().map_err(failed("stat", &self.path))?.len())
     }
 
     /// Recomputes from checksums which blocks of the volume the receiver lacks. Reads the whole disk image.
     fn compare(&mut self, size_bytes: u64) -> Result<(), SendError> {
-        let same = matching_ranges(&self.image, &self.path, size_bytes, &self.sent.list())?;
+        let same = self.sent.matching_ranges(&self.image, &self.path, size_bytes)?;
         self.dirty.insert(0..size_bytes);
         same.into_iter().for_each(|part| self.dirty.remove(part));
         Ok(())
@@ -309,6 +389,7 @@ impl BlockSender {
             && let Some(record) = reader.next(&self.dirty)?
         {
             self.sent.update(record);
+            self.unconfirmed.insert(record.range().unwrap_or_default());
             out.write(record).map_err(SendError::Send)?;
         }
         self.dirty.remove(0..reader.offset());

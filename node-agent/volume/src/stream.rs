@@ -131,6 +131,10 @@ impl<W: Write> RecordWriter<W> {
         Ok(())
     }
 
+    pub(crate) fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
+    }
+
     /// Writes the record that ends this round of the volume transfer, and flushes the stream.
     pub(crate) fn finish(mut self, complete: bool) -> io::Result<VolumeRoundStats> {
         self.write(StreamRecord::End { complete })?;

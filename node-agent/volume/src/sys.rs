@@ -109,6 +109,12 @@ pub(crate) fn set_loop_capacity(device: &File) -> Result<()> {
     unsafe { ioctl(device, LOOP_SET_CAPACITY, null_mut()) }.map(drop)
 }
 
+/// Writes back and empties the page cache of a block device.
+pub(crate) fn flush_buffers(device: &File) -> Result<()> {
+    // SAFETY: BLKFLSBUF takes no argument.
+    unsafe { ioctl(device, opcode::none(0x12, 97), null_mut()) }.map(drop)
+}
+
 /// Discards the free blocks of the file system that contains `dir`, from `start_bytes` on.
 pub(crate) fn trim(dir: &File, start_bytes: u64) -> Result<()> {
     // The start, the length, and the size of the smallest extent that is worth discarding.

@@ -11,15 +11,14 @@ use thiserror::Error;
 use crate::VolumeRoundStats;
 use crate::blocks::{BLOCK_BYTES, BlockSet};
 use crate::error::VolumeIoError;
-use crate::image::sync_parent;
 use crate::image_writer::ImageWriter;
 use crate::stream::{RecordReader, StreamError, StreamRecord};
+use crate::undo::UndoLog;
 
 /// How much a paced receiver writes between two syncs.
 const PACED_BYTES: u64 = 512 << 10;
 
-/// An error while applying a round of changed blocks to the local copy of a volume. The copy is unusable
-/// afterwards and must be deleted.
+/// An error while applying a round of changed blocks to the local copy of a volume.
 #[derive(Debug, Error)]
 pub enum ApplyError {
     /// The stream of volume blocks could not be read or is corrupt.
@@ -49,8 +48,8 @@ pub enum ApplyError {
 #[derive(Debug)]
 pub struct BlockReceiver {
     image: ImageWriter,
-    /// Blocks received so far, as data or as holes.
-    received: BlockSet,
+    /// Set if the image has a snapshot to protect.
+    undo: Option<UndoLog>,
     max_bytes: u64,
     rounds: u64,
     complete: bool,
@@ -65,28 +64,15 @@ impl BlockReceiver {
     /// # Errors
     /// Fails if the file already exists or can't be created.
     pub fn open(image: &Path, max_bytes: u64) -> Result<Self, ApplyError> {
-        Self::open_at_round(image, max_bytes, 0, 0)
+        Ok(Self::at_round(ImageWriter::create(image)?, None, max_bytes, 0))
     }
 
-    /// Starts receiving in the middle of an ongoing volume transfer, at round number `rounds`, for a volume
-    /// of `size_bytes`. The new file contains only the blocks received from then on.
-    pub(crate) fn open_at_round(
-        image: &Path,
-        max_bytes: u64,
-        size_bytes: u64,
-        rounds: u64,
-    ) -> Result<Self, ApplyError> {
-        let mut writer = ImageWriter::create(image)?;
-        writer.set_len(size_bytes)?;
-        // Sync the directory now rather than while the container is frozen.
-        sync_parent(image)?;
-        let (image, received) = (writer, BlockSet::default());
-        Ok(Self { image, received, max_bytes, rounds, complete: false, poisoned: false, is_paced: false })
+    /// Continues a transfer into an existing image.
+    pub(crate) fn at_round(image: ImageWriter, undo: Option<UndoLog>, max_bytes: u64, rounds: u64) -> Self {
+        Self { image, undo, max_bytes, rounds, complete: false, poisoned: false, is_paced: false }
     }
 
-    /// Makes the following rounds sync often. That is slower, but tasks on the same disk would otherwise
-    /// wait for many megabytes in each fsync(2).
-    pub fn set_paced(&mut self, is_paced: bool) {
+    pub(crate) fn set_paced(&mut self, is_paced: bool) {
         self.is_paced = is_paced;
     }
 
@@ -104,18 +90,13 @@ impl BlockReceiver {
             match records.next()? {
                 StreamRecord::Start { .. } => return invalid_stream("duplicate start record"),
                 StreamRecord::End { complete } => break complete,
-                record @ (StreamRecord::Data { .. } | StreamRecord::Hole { .. }) => {
-                    match self.image.write(record)? {
-                        Some(range) => self.received.insert(range),
-                        None => return invalid_stream("block range is empty, unaligned or out of bounds"),
-                    }
-                    if self.is_paced && self.image.cached_bytes() >= PACED_BYTES {
-                        self.image.sync()?;
-                        self.image.write_back()?;
-                    }
-                }
+                record @ (StreamRecord::Data { .. } | StreamRecord::Hole { .. }) => self.write(record)?,
             }
         };
+
+        if let Some(undo) = &mut self.undo {
+            undo.flush(&mut self.image)?;
+        }
         self.sync_precopy_round()?;
         self.rounds += 1;
         self.poisoned = false;
@@ -139,9 +120,29 @@ impl BlockReceiver {
         self.complete && !self.poisoned
     }
 
-    /// Returns the blocks received so far, as data or as holes.
-    pub(crate) fn received(&self) -> &BlockSet {
-        &self.received
+    /// Returns the holes that are left to punch after the commit.
+    pub(crate) fn into_holes(self) -> BlockSet {
+        self.undo.map(|undo| undo.holes).unwrap_or_default()
+    }
+
+    pub(crate) fn punch_holes(&mut self) -> Result<(), VolumeIoError> {
+        self.undo.as_mut().map_or(Ok(()), |undo| undo.punch_holes(&mut self.image))
+    }
+
+    fn write(&mut self, record: StreamRecord<'_>) -> Result<(), ApplyError> {
+        if !self.image.fits(record) {
+            return invalid_stream("block range is empty, unaligned or out of bounds");
+        }
+        match &mut self.undo {
+            Some(undo) => undo.write(&mut self.image, record)?,
+            None => self.image.write(record)?,
+        }
+
+        if self.is_paced && self.image.cached_bytes() >= PACED_BYTES {
+            self.image.sync()?;
+            self.image.write_back()?;
+        }
+        Ok(())
     }
 
     fn start(&mut self, record: StreamRecord<'_>) -> Result<(), ApplyError> {
@@ -155,8 +156,15 @@ impl BlockReceiver {
         if size_bytes > max_bytes {
             return Err(ApplyError::TooLarge { size_bytes, max_bytes });
         }
-        if size_bytes < self.image.size_bytes() || !size_bytes.is_multiple_of(BLOCK_BYTES) {
+
+        // A copy that is too long is repaired, but a truncated volume must not replace a snapshot.
+        let excess = size_bytes..self.image.size_bytes();
+        let may_shrink = round == 0 && (self.undo.is_none() || size_bytes == max_bytes);
+        if !(excess.is_empty() || may_shrink) || !size_bytes.is_multiple_of(BLOCK_BYTES) {
             return invalid_stream("volume size is unaligned or has shrunk");
+        }
+        if let Some(undo) = &mut self.undo {
+            undo.save(&self.image, BlockSet::from_iter([excess]))?;
         }
         Ok(self.image.set_len(size_bytes)?)
     }

@@ -150,12 +150,19 @@ pub enum VolumeAction {
     },
     /// Store a retired replica, which accepts no changes, until its successor is complete.
     Retain,
+    /// Store a [`crate::volume::VolumeBase`].
+    Base,
 }
 
 impl VolumeAction {
     /// Whether the directory is a replica of another node's volume.
     pub fn is_replica(&self) -> bool {
         matches!(self, Self::Keep { .. } | Self::Retain)
+    }
+
+    /// Whether the directory is the volume's current copy.
+    pub fn is_primary(&self) -> bool {
+        matches!(self, Self::Send { .. })
     }
 }
 
@@ -304,6 +311,13 @@ impl Assignment {
     /// The task of an instance, unless it was unassigned or reassigned with another fencing epoch.
     pub fn task(&self, id: &InstanceId) -> Option<&TaskAssignment> {
         self.tasks.get(&id.task).filter(|task| task.epoch == id.epoch)
+    }
+
+    /// Whether an undecided migration writes to `dir` on its target.
+    pub fn migrates_into(&self, dir: &VolumeDir) -> bool {
+        let undecided =
+            self.migrations.values().filter(|migration| migration.phase < MigrationPhase::Committed);
+        undecided.flat_map(|migration| &migration.task.volumes).any(|volume| volume.dir == *dir)
     }
 
     /// The tasks that the node owns, followed by those that are migrating to it.

@@ -86,7 +86,7 @@ impl VolumeDir {
         VolumeDir(format!("{task}.{}.{created_ms}@{epoch}", volume.name))
     }
 
-    /// The volume's directory on the target of a migration.
+    /// The volume's directory on the target of a migration, if that has no copy yet.
     #[must_use]
     pub fn for_migration(&self, migration: MigrationId) -> VolumeDir {
         self.with_suffix(&migration.to_string())
@@ -180,6 +180,9 @@ pub struct Volume {
     /// another node. It receives no more volume snapshots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retired_replica: Option<VolumeReplica>,
+    /// At most one for each node that has no other copy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub bases: Vec<VolumeBase>,
     /// Why the volume's replica is behind or missing. Cleared when the next volume snapshot reaches the
     /// replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -208,6 +211,7 @@ impl Volume {
             used: false,
             replica: None,
             retired_replica: None,
+            bases: Vec::new(),
             replication_error: None,
             generation: 0,
             reserved_bytes: size_bytes,
@@ -220,6 +224,38 @@ impl Volume {
     pub fn replicas(&self) -> impl Iterator<Item = &VolumeReplica> {
         self.replica.iter().chain(&self.retired_replica)
     }
+
+    /// The directory of the replica or base on `node`, which a migration to that node brings up to date.
+    pub fn copy_on(&self, node: &NodeName) -> Option<&VolumeDir> {
+        let replica = self.replicas().find(|replica| replica.node == *node);
+        replica.map(|replica| &replica.dir).or_else(|| Some(&self.base_on(node)?.dir))
+    }
+
+    /// The base on `node`, if there is one.
+    pub fn base_on(&self, node: &NodeName) -> Option<&VolumeBase> {
+        self.bases.iter().find(|base| base.node == *node)
+    }
+
+    /// The nodes on which the volume reserves disk capacity. An unused base gives way to anything.
+    pub fn reserving_nodes(&self) -> impl Iterator<Item = &NodeName> {
+        let incoming = self.bases.iter().filter(|base| base.unused_since_ms.is_none());
+        [&self.node]
+            .into_iter()
+            .chain(self.replicas().map(|replica| &replica.node))
+            .chain(incoming.map(|base| &base.node))
+    }
+}
+
+/// A copy that may be incomplete or outdated: one that a migration is making or has left unfinished, or
+/// the former copy on a drained node. No task starts from it, but it saves sending the blocks that it has.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeBase {
+    /// The node that stores the copy.
+    pub node: NodeName,
+    /// The copy's directory on its node.
+    pub dir: VolumeDir,
+    /// In Unix milliseconds. `None` while a migration to the node is undecided.
+    pub unused_since_ms: Option<u64>,
 }
 
 /// A replica of a volume on another node. It is always crash-consistent.

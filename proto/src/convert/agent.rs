@@ -150,6 +150,7 @@ fn volume_action_to_wire((dir, assignment): (VolumeDir, VolumeAction)) -> intern
     let assignment = match assignment {
         VolumeAction::Discard => Action::Discard(true),
         VolumeAction::Retain => Action::Retain(true),
+        VolumeAction::Base => Action::Base(true),
         VolumeAction::Send {
             node,
             to,
@@ -186,6 +187,7 @@ fn volume_action_from_wire(
     let assignment = match required(message.action, "volumes.action")? {
         Action::Discard(_) => VolumeAction::Discard,
         Action::Retain(_) => VolumeAction::Retain,
+        Action::Base(_) => VolumeAction::Base,
         Action::Send(send) => VolumeAction::Send {
             node: parsed(&send.node, "volumes.node")?,
             to: parsed(&send.to, "volumes.to")?,

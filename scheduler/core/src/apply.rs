@@ -36,6 +36,7 @@ mod trust;
 mod unknown_volumes;
 mod updates;
 mod users;
+mod volume_bases;
 mod volume_expansion;
 mod volume_replicas;
 mod volumes;
@@ -140,6 +141,7 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::PromoteReplica { id } => failover::promote(state, id),
         Op::RecordReplicationError { id, reason } => volume_replicas::record_error(state, id, reason),
         Op::StartReplication { id, node } => volume_replicas::start(state, id, node),
+        Op::DiscardBase { id, node } => volume_bases::discard(state, id, node),
         Op::StopReplication { id } => volume_replicas::stop(state, id),
         Op::FailOver { task } => failover::fail_over(state, task),
         Op::RemoveWorkload { name } => {

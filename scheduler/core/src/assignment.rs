@@ -136,6 +136,9 @@ fn volume_assignment(volume: &Volume) -> VolumeAssignment {
 fn volumes(state: &State, node: &NodeName) -> BTreeMap<VolumeDir, VolumeAction> {
     let discarded = state.volumes().discarded_on(node).map(|dir| (dir.clone(), VolumeAction::Discard));
     let copied = state.volumes().records().values().filter_map(|volume| {
+        if let Some(base) = volume.base_on(node) {
+            return Some((base.dir.clone(), VolumeAction::Base));
+        }
         if let Some(retired) = volume.retired_replica.as_ref().filter(|retired| retired.node == *node) {
             return Some((retired.dir.clone(), VolumeAction::Retain));
         }
@@ -216,11 +219,15 @@ fn migration_assignment(
     let spec = &state.workload(&task.id.workload)?.spec;
     let incoming = Task { desired: DesiredState::Run, restore: None, ..task.clone() };
     let incoming = task_assignment(state, node, &incoming, migration.epoch.next(), spec.node_loss())?;
-    // Until the commit, the volumes belong to the source, and the target writes to separate directories.
-    let copy =
-        |volume: VolumeAssignment| VolumeAssignment { dir: volume.dir.for_migration(migration.id), ..volume };
+    // Until the commit, the volumes belong to the source, and the target updates its copies.
+    let copy = |volume: &Volume| {
+        Some(VolumeAssignment {
+            dir: volume.copy_on(&migration.target)?.clone(),
+            ..volume_assignment(volume)
+        })
+    };
     let volumes = match migration.is_undecided() {
-        true => incoming.volumes.into_iter().map(copy).collect(),
+        true => state.carried_volumes(&task.id).filter_map(copy).collect(),
         false => incoming.volumes,
     };
     Some(MigrationAssignment {

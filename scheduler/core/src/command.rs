@@ -335,6 +335,8 @@ pub enum Op {
         /// Any one of the task's volumes; all of them are replicated together.
         id: VolumeId,
     },
+    /// Discards a volume's unused base on a node.
+    DiscardBase { id: VolumeId, node: NodeName },
     /// Records why the replicas of a task's volumes are lagging or missing.
     RecordReplicationError {
         /// Any one of the task's volumes; all of them are replicated together.

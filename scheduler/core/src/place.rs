@@ -46,7 +46,7 @@ use dray_model::placement::{Affinity, CountedResources, TopologySpread};
 use dray_model::resources::{CpuMillis, MemoryBytes, ResourceAmounts};
 use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadSpec};
 use dray_model::{Liveness, Migration, MigrationPhase, Node, Task, VolumeId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The requirements that a node must meet to run one task.
 #[derive(Debug, Clone)]
@@ -60,6 +60,8 @@ pub struct TaskRequirements {
     pub restore: Option<RestoreRequirements>,
     /// The node that the task is migrating from.
     pub source_node: Option<NodeName>,
+    /// The nodes that have copies of a migrating task's volumes, and the disk capacity that these reserve.
+    pub volume_copies: BTreeMap<NodeName, u64>,
     /// Nodes that haven't finished cleaning up after an earlier migration of the task.
     pub leftovers: Vec<(NodeName, MigrationId)>,
     /// Nodes where another task has one of the device numbers that the task must keep.
@@ -108,6 +110,7 @@ impl TaskRequirements {
             selector: template.node_selector.clone(),
             restore: None,
             source_node: None,
+            volume_copies: BTreeMap::new(),
             leftovers: Vec::new(),
             device_clashes: Vec::new(),
             pinned: None,
@@ -179,6 +182,7 @@ impl TaskRequirements {
         TaskRequirements {
             restore: Some(restore),
             source_node: task.node.clone(),
+            volume_copies: volume_copies(state, &task.id),
             floating_ip: Ok(task.floating_ip),
             leftovers: leftovers(state, &task.id),
             device_clashes: clashes.map(|(node, other)| (node.clone(), other.clone())).collect(),
@@ -186,6 +190,19 @@ impl TaskRequirements {
             ..TaskRequirements::of_template(template)
         }
     }
+}
+
+fn volume_copies(state: &State, task: &TaskId) -> BTreeMap<NodeName, u64> {
+    let mut copies = BTreeMap::new();
+    for volume in state.carried_volumes(task) {
+        for replica in volume.replicas() {
+            *copies.entry(replica.node.clone()).or_default() += volume.reserved_bytes;
+        }
+        for base in &volume.bases {
+            copies.entry(base.node.clone()).or_default();
+        }
+    }
+    copies
 }
 
 /// Returns the disk space that a template's volumes need beyond what each already has reserved.
@@ -240,7 +257,8 @@ fn feasible_with(
     if let Some((_, migration)) = needs.leftovers.iter().find(|(name, _)| *name == node.name) {
         return Err(PlacementBlocker::Leftover { migration: *migration });
     }
-    check_capacity(needs.amounts, free)
+    let reserved_bytes = needs.volume_copies.get(&node.name).copied().unwrap_or(0);
+    check_capacity(needs.amounts.minus(disk(reserved_bytes)), free)
 }
 
 /// Checks that a node has the labels and features that a task needs, and no taint that the task doesn't

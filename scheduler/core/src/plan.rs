@@ -4,6 +4,7 @@
 //! until the plan is empty. The state machine's `apply` rejects a step that has become stale, which is
 //! harmless.
 
+mod bases;
 mod checkpoints;
 mod deadlines;
 mod drain;
@@ -166,6 +167,7 @@ pub fn plan(state: &State, now_ms: u64, config: &PlannerConfig) -> Plan {
     checkpoints::plan_pruning(state, &mut plan);
     checkpoints::plan_releases(state, &mut plan);
     drain::plan_removals(state, &mut plan);
+    bases::plan_discards(state, now_ms, &mut plan);
     queue::plan_admissions(state, config, &mut plan);
     // Runs before placement, because a task is placed where its volumes are.
     replication::plan_failovers(state, &mut plan);

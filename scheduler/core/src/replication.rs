@@ -189,7 +189,7 @@ impl<'a> VolumeGroup<'a> {
     /// The additional disk capacity that a node needs to hold a replica of this volume group, beyond the
     /// volume replicas it already holds.
     pub(crate) fn bytes_needed_on(&self, node: &NodeName) -> u64 {
-        let missing = self.volumes().filter(|volume| volume.replicas().all(|replica| replica.node != *node));
+        let missing = self.volumes().filter(|volume| volume.reserving_nodes().all(|other| other != node));
         missing.map(|volume| volume.reserved_bytes).fold(0, u64::saturating_add)
     }
 

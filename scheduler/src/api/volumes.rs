@@ -5,6 +5,7 @@ use super::kind::{Field, Kind, View, created, if_match, reads, text};
 use super::stream::{ResponseStream, forward_until_error, relay};
 use super::{Api, WriteOptions};
 use crate::cluster::{RpcResult, try_call};
+use dray_model::volume::VolumeBase;
 use dray_model::volume::VolumeReplica;
 use dray_model::{NodeName, TaskId, Volume, VolumeDir, VolumeId};
 use dray_proto::status::Reason;
@@ -273,6 +274,7 @@ impl Kind for wire::Volume {
             directory: volume.dir.to_string(),
             replica: volume.replica.as_ref().map(render_replica),
             retired_replica: volume.retired_replica.as_ref().map(render_replica),
+            bases: volume.bases.iter().map(render_base).collect(),
             replication_error: text(volume.replication_error.as_ref()),
             usage: None,
             destination: text(volume.destination.as_ref()),
@@ -290,6 +292,14 @@ impl Kind for wire::Volume {
         let mut usage: BTreeMap<_, _> =
             measured.into_iter().flatten().flat_map(|response| response.usage).collect();
         volumes.iter_mut().for_each(|volume| volume.usage = usage.remove(&volume.directory));
+    }
+}
+
+fn render_base(base: &VolumeBase) -> wire::VolumeBase {
+    wire::VolumeBase {
+        node: base.node.to_string(),
+        directory: base.dir.to_string(),
+        unused_since: base.unused_since_ms.and_then(from_ms),
     }
 }
 

@@ -172,6 +172,9 @@ pub struct Volume {
     /// The last complete replica, while a new one is being created.
     #[serde(rename = "retiredReplica")]
     pub retired_replica: Option<VolumeReplica>,
+    /// Incomplete or outdated copies.
+    #[serde(default)]
+    pub bases: Vec<VolumeReplica>,
 }
 
 /// A replica of a volume on another node.

@@ -3,7 +3,7 @@
 
 use crate::{parts, scratch};
 use anyhow::{Context as _, Result};
-use container_volume::{BlockReceiver, LocalReplica};
+use container_volume::{BlockReceiver, LocalReplica, ReplicaLink};
 use std::fs;
 use twox_hash::XxHash3_64;
 
@@ -22,8 +22,8 @@ pub fn run(input: &[u8]) -> Result<()> {
         let (image, replica_dir) = (dir.join("image"), dir.join("replica"));
         fs::create_dir(&replica_dir)?;
         let mut receiver = BlockReceiver::open(&image, VOLUME_BYTES_MAX)?;
-        let mut replica = [LocalReplica::open(&replica_dir, VOLUME_BYTES_MAX)?];
-        replica[0].start_resync()?;
+        let mut replica = [LocalReplica::open(&replica_dir, VOLUME_BYTES_MAX, ReplicaLink::default())?];
+        replica[0].start_resync(None, &mut std::io::sink())?;
         let mut model = Vec::new();
         for round in records.split_inclusive(|record| record.0[0] == END) {
             let stream = encode(round);

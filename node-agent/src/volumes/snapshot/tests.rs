@@ -1,4 +1,5 @@
 use super::*;
+use crate::machine::volume_links::unshared;
 use container_volume::BlockReceiver;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -30,8 +31,8 @@ impl Group {
         let input = |index| {
             let (image, files) = (self.path("image", index), self.path("files", index));
             let is_mounted = volume::usage(&image, &files).is_ok();
-            let source = is_mounted.then(|| Box::new(BlockSender::open(&image, &files).unwrap()));
-            SnapshotInput { image, files, sums: vec![], source }
+            let source = is_mounted.then(|| unshared(BlockSender::open(&image, &files).unwrap()));
+            SnapshotInput { image, files, source }
         };
         let disk = DiskReserve { dir: self.dir.path().into(), bytes: 0 };
         Snapshotter::open((0..self.count).map(input).collect(), &disk).unwrap()

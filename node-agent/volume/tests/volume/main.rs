@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "tests panic on unexpected errors")]
 
 mod lifecycle;
+mod links;
 mod measure;
 mod migration;
 mod replication;

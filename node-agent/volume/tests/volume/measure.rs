@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use container_volume::{self as volume, BlockReceiver, BlockSender, LocalReplica};
+use container_volume::{self as volume, BlockReceiver, BlockSender, LocalReplica, ReplicaLink};
 
 use crate::test_dir::TestDir;
 use crate::writer::Writer;
@@ -136,12 +136,11 @@ fn measure_replication() {
     let mut database = fs::File::create(dir.join("database")).unwrap();
     (0..2048_u32).for_each(|at| database.write_all(&at.to_le_bytes().repeat(1 << 18)).unwrap());
     volume::sync(&dir).unwrap();
-    let mut copy = LocalReplica::open(&place.dir("copy"), 3 << 30).unwrap();
+    let mut copy = LocalReplica::open(&place.dir("copy"), 3 << 30, ReplicaLink::default()).unwrap();
     let writer = Writer::start("database", &dir);
     for _ in 0..2 {
         let mut source = BlockSender::open(&image, &dir).unwrap();
-        let sums = timed("replica checksums", || copy.start_resync().unwrap());
-        timed("resync", || source.resync(&sums).unwrap());
+        timed("resync", || crate::replication::resync(&mut source, &mut copy));
         for _ in 0..3 {
             let mut round = Vec::new();
             source.pending().unwrap();

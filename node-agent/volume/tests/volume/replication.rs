@@ -10,7 +10,8 @@ use std::thread;
 use std::time::Duration;
 
 use container_volume::{
-    self as volume, ApplyError, BlockSender, LocalReplica, ReceivedRound, VolumeReplicaError,
+    self as volume, ApplyError, BlockSender, ImageAtRest, LocalReplica, ReceivedRound, ReplicaLink,
+    VolumeReplicaError,
 };
 
 use crate::test_dir::{TestDir, fsck_errors, wait_until, wait_until_detached};
@@ -41,7 +42,7 @@ impl BusyVolume {
     }
 
     fn open_replica(&self) -> LocalReplica {
-        LocalReplica::open(&self.test_dir.path("copy"), 128 * MIB).unwrap()
+        LocalReplica::open(&self.test_dir.path("copy"), 128 * MIB, ReplicaLink::default()).unwrap()
     }
 
     /// Returns how many numbers the writer has durably synced.
@@ -83,6 +84,23 @@ fn number(bytes: &[u8]) -> u64 {
     u64::from_le_bytes(bytes.try_into().unwrap())
 }
 
+/// Returns the size of the baseline.
+pub(crate) fn resync(source: &mut BlockSender, copy: &mut LocalReplica) -> usize {
+    let mut baseline = Vec::new();
+    copy.start_resync(source.link(), &mut baseline).unwrap();
+    source.resync(&mut &baseline[..]).unwrap();
+    baseline.len()
+}
+
+pub(crate) fn send_at_rest(image: &Path, copy: &mut LocalReplica, round: &mut Vec<u8>) {
+    let mut baseline = Vec::new();
+    copy.start_resync(None, &mut baseline).unwrap();
+
+    let mut source = ImageAtRest::open(image).unwrap();
+    source.resync(&mut &baseline[..]).unwrap();
+    source.send(round).unwrap();
+}
+
 fn receive_all(copy: &mut LocalReplica, rounds: &[Vec<u8>]) -> Vec<ReceivedRound> {
     rounds.iter().map(|round| receive_and_commit(copy, &round[..]).unwrap()).collect()
 }
@@ -103,7 +121,7 @@ pub(crate) fn receive_and_commit(
 fn replica_follows_busy_volume() {
     let mut volume = BusyVolume::start();
     let mut copy = volume.open_replica();
-    assert!(copy.start_resync().unwrap().is_empty());
+    resync(&mut volume.source, &mut copy);
     for _ in 0..4 {
         let synced = volume.synced();
         let taken = receive_all(&mut copy, &volume.snapshot());
@@ -117,13 +135,14 @@ fn replica_follows_busy_volume() {
 fn interrupted_transfer_keeps_last_snapshot() {
     let mut volume = BusyVolume::start();
     let mut copy = volume.open_replica();
-    copy.start_resync().unwrap();
+    copy.start_resync(None, &mut std::io::sink()).unwrap();
     // If the first snapshot is interrupted, the replica has no image.
     let first = volume.snapshot();
     copy.receive(&first[0][..]).unwrap();
     assert!(copy.image().is_none());
     assert!(matches!(copy.receive(&first[1][..100]), Err(VolumeReplicaError::Round(ApplyError::Stream(_)))));
-    assert!(copy.image().is_none() && copy.start_resync().unwrap().is_empty());
+    assert!(copy.image().is_none());
+    copy.start_resync(None, &mut std::io::sink()).unwrap();
     receive_all(&mut copy, &first);
 
     let image = copy.image().unwrap();
@@ -134,32 +153,31 @@ fn interrupted_transfer_keeps_last_snapshot() {
     assert!(matches!(copy.receive(&second[0][..]), Err(VolumeReplicaError::NotStarted { .. })));
     assert!(copy.image().is_some() && fs::read(&image).unwrap() == before);
     // Interrupt between two rounds.
-    volume.source.resync(&copy.start_resync().unwrap()).unwrap();
+    resync(&mut volume.source, &mut copy);
     copy.receive(&volume.snapshot()[0][..]).unwrap();
     drop(copy);
     let mut copy = volume.open_replica();
     assert!(copy.image().is_some() && fs::read(&image).unwrap() == before);
     // Replication resumes afterwards.
-    volume.source.resync(&copy.start_resync().unwrap()).unwrap();
+    resync(&mut volume.source, &mut copy);
     let synced = volume.synced();
     receive_all(&mut copy, &volume.snapshot());
     assert!(volume.numbers_in(&image) >= synced);
 }
 
-/// Kills the receiving process once while a snapshot is staged, and once while a committed one is written to
-/// the image.
+/// Kills the receiving process once while a snapshot is arriving, and once during its commit.
 #[test]
 fn killed_receiver_leaves_complete_snapshot() {
     let mut volume = BusyVolume::start();
     let mut copy = volume.open_replica();
-    copy.start_resync().unwrap();
+    copy.start_resync(None, &mut std::io::sink()).unwrap();
     let mut numbers = volume.synced();
     receive_all(&mut copy, &volume.snapshot());
-    for moment in ["arriving", "arrived"].map(|name| volume.test_dir.path("copy").join(name)) {
+    for moment in ["undo", "holes"].map(|name| volume.test_dir.path("copy").join(name)) {
         // Retry, because the process may get past this stage before it is killed.
         let mut is_hit = false;
         while !is_hit {
-            volume.source.resync(&copy.start_resync().unwrap()).unwrap();
+            resync(&mut volume.source, &mut copy);
             drop(copy);
             let rounds: Vec<_> = (0..5).flat_map(|_| volume.snapshot()).collect();
             fs::write(volume.test_dir.path("rounds"), rounds.concat()).unwrap();
@@ -179,14 +197,14 @@ fn killed_receiver_leaves_complete_snapshot() {
 #[test]
 fn full_disk_leaves_replica_unchanged() {
     let place = TestDir::new();
-    let (image, dir) = place.volume(64 * MIB);
+    let (image, dir) = place.volume(96 * MIB);
     let disk = place.dir("disk");
     volume::create(&place.path("disk-image"), 64 * MIB).unwrap();
     volume::mount(&place.path("disk-image"), &disk).unwrap();
-    let mut copy = LocalReplica::open(&disk, 64 * MIB).unwrap();
+    let mut copy = LocalReplica::open(&disk, 96 * MIB, ReplicaLink::default()).unwrap();
     let mut source = BlockSender::open(&image, &dir).unwrap();
     let mut state = |copy: &mut LocalReplica| {
-        source.resync(&copy.start_resync().unwrap()).unwrap();
+        resync(&mut source, copy);
         let mut round = Vec::new();
         source.send_final(&mut round, &volume::freeze(&dir).unwrap()).unwrap();
         receive_and_commit(copy, &round[..])
@@ -196,13 +214,17 @@ fn full_disk_leaves_replica_unchanged() {
     let (path, free) = (copy.image().unwrap(), || volume::usage(&image, &disk).unwrap().free_bytes);
     let (before, free_before) = (fs::read(&path).unwrap(), free());
 
-    // The new file fits on the disk once (staged), but not twice (staged and in the image).
-    fs::write(dir.join("two"), vec![2; 25 << 20]).unwrap();
+    // The new data fits on the disk, but not together with the old.
+    let one = OpenOptions::new().write(true).open(dir.join("one")).unwrap();
+    one.write_all_at(&vec![3; 15 << 20], 0).unwrap();
+    fs::write(dir.join("two"), vec![2; 35 << 20]).unwrap();
     let error = state(&mut copy).unwrap_err();
-    assert!(error.to_string().starts_with("failed to reserve disk space"), "{error}");
+    assert!(format!("{error:?}").contains("StorageFull"), "{error:?}");
     assert!(copy.image().is_some() && fs::read(&path).unwrap() == before);
     assert!(free() + MIB > free_before, "{} bytes are free, of {free_before}", free());
-    fs::write(dir.join("two"), vec![2; 5 << 20]).unwrap();
+    fs::remove_file(dir.join("two")).unwrap();
+    volume::sync(&dir).unwrap();
+    wait_until("the image has shrunk", || image.metadata().unwrap().blocks() * 512 < 25 * MIB);
     assert!(state(&mut copy).unwrap().completes_snapshot);
 }
 
@@ -213,10 +235,10 @@ fn resync_sends_only_differences() {
     for name in ["still", "deleted"] {
         fs::write(dir.join(name), vec![7; 30 << 20]).unwrap();
     }
-    let mut copy = LocalReplica::open(&place.dir("copy"), 128 * MIB).unwrap();
+    let mut copy = LocalReplica::open(&place.dir("copy"), 128 * MIB, ReplicaLink::default()).unwrap();
     let state = |copy: &mut LocalReplica| {
         let mut source = BlockSender::open(&image, &dir).unwrap();
-        source.resync(&copy.start_resync().unwrap()).unwrap();
+        resync(&mut source, copy);
         let mut round = Vec::new();
         let frozen = volume::freeze(&dir).unwrap();
         source.send_final(&mut round, &frozen).unwrap();
@@ -246,10 +268,11 @@ fn resync_sends_only_differences() {
 fn group_commit_is_atomic() {
     let place = TestDir::new();
     let (image, dir) = place.volume(16 * MIB);
-    let mut group = ["a", "b"].map(|name| LocalReplica::open(&place.dir(name), 16 * MIB).unwrap());
+    let mut group = ["a", "b"]
+        .map(|name| LocalReplica::open(&place.dir(name), 16 * MIB, ReplicaLink::default()).unwrap());
     let send = |copy: &mut LocalReplica| {
         let mut round = Vec::new();
-        volume::send_at_rest(&image, &copy.start_resync().unwrap(), &mut round).unwrap();
+        send_at_rest(&image, copy, &mut round);
         assert!(copy.receive(&round[..]).unwrap().completes_snapshot);
     };
     let contents =
@@ -282,7 +305,7 @@ fn group_commit_is_atomic() {
 fn changed_blocks_do_not_replace_a_deleted_image() {
     let mut volume = BusyVolume::start();
     let mut copy = volume.open_replica();
-    copy.start_resync().unwrap();
+    copy.start_resync(None, &mut std::io::sink()).unwrap();
     receive_all(&mut copy, &volume.snapshot());
 
     let [first, last] = volume.snapshot();

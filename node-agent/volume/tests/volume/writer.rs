@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use container_volume::LocalReplica;
+use container_volume::{LocalReplica, ReplicaLink};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 const DIRECTORY: &str = "VOLUME_WRITER_DIRECTORY";
@@ -122,8 +122,8 @@ fn numbers() {
 #[test]
 #[ignore = "helper process for other tests"]
 fn taker() {
-    let mut copy = LocalReplica::open(&directory().join("copy"), 1 << 30).unwrap();
-    copy.start_resync().unwrap();
+    let mut copy = LocalReplica::open(&directory().join("copy"), 1 << 30, ReplicaLink::default()).unwrap();
+    copy.start_resync(None, &mut io::sink()).unwrap();
     let mut rounds = File::open(directory().join("rounds")).unwrap();
     while crate::replication::receive_and_commit(&mut copy, &mut rounds).is_ok() {}
 }

@@ -1,6 +1,6 @@
 //! The only place where a migration becomes `Aborted`. For the other outcome, commit, see [`super::report`].
 
-use super::volumes;
+use super::volume_bases;
 use crate::migration_group;
 use crate::state::{MigrationResult, State};
 use dray_model::ids::MigrationId;
@@ -28,7 +28,6 @@ pub(super) fn abort_undecided(
 }
 
 fn abort_one(state: &mut State, mut migration: Migration, result: MigrationResult, failure: String) {
-    let had_started = migration.phase != MigrationPhase::Requested;
     if !migration.advance(MigrationPhase::Aborted, state.clock_ms()) {
         return;
     }
@@ -38,9 +37,7 @@ fn abort_one(state: &mut State, mut migration: Migration, result: MigrationResul
     let stays = format!("{task} stays on {}: {reason}", migration.source);
     state.warn(&task, "MigrationAborted", format!("{id} was aborted: {reason}"));
     migration.failure = Some(failure);
-    if had_started {
-        volumes::abort(state, &migration);
-    }
+    volume_bases::release(state, &migration);
     // Write the migration first: its reservation is looked up through the task's revision.
     state.put_migration(migration);
     let now_ms = state.clock_ms();

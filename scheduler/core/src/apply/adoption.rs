@@ -71,7 +71,7 @@ impl State {
             let Assignment { peers, migrations, volumes, .. } = &report.assignment;
             let replication = volumes.values().filter_map(|action| match action {
                 VolumeAction::Send { node, .. } | VolumeAction::Keep { from: node, .. } => Some(node),
-                VolumeAction::Discard | VolumeAction::Retain => None,
+                VolumeAction::Discard | VolumeAction::Retain | VolumeAction::Base => None,
             });
             peers.keys().chain(migrations.values().map(|migration| &migration.peer)).chain(replication)
         });

@@ -1,15 +1,17 @@
 //! Promotes a volume replica to primary, when the primary's node is lost or when a task's unused volumes must
 //! leave their node.
 
+use super::abort::abort_of_task;
 use super::stale;
-use super::volume_replicas::{discard_replicas, require_fresh_snapshot};
+use super::volume_bases::{self, keep_or_discard};
+use super::volume_replicas::{release_replicas, require_fresh_snapshot};
 use super::volumes::{detach, detach_with_warning, existing_group};
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::replication::{FailoverBlocker, VolumeGroup, counterpart};
 use crate::state::State;
 use dray_model::ids::{NodeName, TaskId};
-use dray_model::{DesiredState, Node, TaskPhase, Volume, VolumeDir, VolumeId, VolumeReplica};
+use dray_model::{DesiredState, Migration, Node, TaskPhase, Volume, VolumeId, VolumeReplica};
 
 /// Fails a task's volumes over to their replicas automatically, because the node with the primary copies is
 /// lost.
@@ -70,6 +72,11 @@ fn check_has_ended(state: &State, id: &TaskId, primary: &Node) -> Result<(), Str
 /// complete, and otherwise recreates all the volumes empty. The lost node's volumes are kept in case it comes
 /// back. `ended_ms` is the latest time at which the task may have written.
 pub(super) fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
+    // A migration may be writing to the replica.
+    if let Some(task) = state.task(slot).cloned() {
+        abort_of_task(state, &task, "the task's volumes are failing over");
+    }
+
     let Some(group) = VolumeGroup::of_slot(state, slot) else { return };
     let (volumes, lost) = (group.to_vec(), group.first().node.clone());
     let Some(complete) = group.complete_replica().cloned() else {
@@ -84,8 +91,7 @@ pub(super) fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
     };
     let promoted: Vec<Volume> = volumes.iter().filter_map(|volume| promoted(volume, &complete)).collect();
     let without_promoted = |mut volume: Volume| {
-        volume.replica.take_if(|replica| replica.node == complete.node);
-        volume.retired_replica.take_if(|replica| replica.node == complete.node);
+        forget_copy(&mut volume, &complete.node);
         volume
     };
     let kept = detach(state, volumes.into_iter().map(without_promoted).collect());
@@ -104,7 +110,16 @@ pub(super) fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
 fn promoted(volume: &Volume, complete: &VolumeReplica) -> Option<Volume> {
     let VolumeReplica { node, dir, .. } = counterpart(volume, complete)?.clone();
     let (replica, retired_replica, replication_error, destination) = (None, None, None, None);
-    Some(Volume { node, dir, replica, retired_replica, replication_error, destination, ..volume.clone() })
+    Some(Volume {
+        node,
+        dir,
+        replica,
+        retired_replica,
+        replication_error,
+        destination,
+        bases: Vec::new(),
+        ..volume.clone()
+    })
 }
 
 /// Completes moving a task's volumes to another node while no task uses them, by promoting their in-sync
@@ -128,37 +143,44 @@ pub(super) fn promote(state: &mut State, id: &VolumeId) -> OpResult {
 
 /// Records that a task's volumes are now on the target node of a committed migration. If the target held
 /// their replicas, the source's copies become the replicas.
-pub(super) fn follow_task(
-    state: &mut State,
-    slot: &TaskId,
-    node: &NodeName,
-    dir: impl Fn(&VolumeDir) -> VolumeDir,
-) {
-    let volumes: Vec<Volume> = state.carried_volumes(slot).cloned().collect();
+pub(super) fn follow_task(state: &mut State, migration: &Migration) {
+    let node = &migration.target;
+    let volumes: Vec<Volume> = state.carried_volumes(&migration.task).cloned().collect();
     let meets_replica = volumes.iter().flat_map(Volume::replicas).any(|replica| replica.node == *node);
-    for volume in volumes {
-        let dir = dir(&volume.dir);
-        let volume = if meets_replica {
-            demote(state, volume, false)
-        } else {
-            state.discard_volume(&volume.node, volume.dir.clone());
-            volume
-        };
+    for mut volume in volumes {
+        let Some(dir) = volume.copy_on(node).cloned() else { continue };
+        forget_copy(&mut volume, node);
+
+        let volume =
+            if meets_replica { demote(state, volume, false) } else { release_primary(state, volume) };
         state.put_volume(Volume { node: node.clone(), dir, ..volume });
     }
+}
+
+/// Removes the copy on `node` from a volume's record, without discarding it.
+pub(super) fn forget_copy(volume: &mut Volume, node: &NodeName) {
+    volume.replica.take_if(|replica| replica.node == *node);
+    volume.retired_replica.take_if(|replica| replica.node == *node);
+    volume_bases::take(volume, node);
 }
 
 /// Turns a volume's up-to-date primary copy into its only replica. The caller sets the new primary.
 fn demote(state: &mut State, volume: Volume, in_sync: bool) -> Volume {
     let (node, dir) = (volume.node.clone(), volume.dir.clone());
     let replica = Some(VolumeReplica { node, dir, at_ms: Some(state.clock_ms()), in_sync });
-    Volume { replica, ..discard_replicas(state, volume) }
+    Volume { replica, ..release_replicas(state, volume) }
 }
 
-/// Schedules a volume's primary and replicas for removal. The caller sets the new primary.
+/// Gives up a volume's primary and replicas. The caller sets the new primary.
 fn abandon(state: &mut State, volume: Volume) -> Volume {
-    state.discard_volume(&volume.node, volume.dir.clone());
-    discard_replicas(state, volume)
+    let volume = release_primary(state, volume);
+    release_replicas(state, volume)
+}
+
+fn release_primary(state: &mut State, mut volume: Volume) -> Volume {
+    let Volume { node, dir, .. } = volume.clone();
+    keep_or_discard(state, &mut volume, node, dir);
+    volume
 }
 
 /// Handles a user's request to move a volume, with the other volumes of its task, to another node. They must

@@ -1,7 +1,7 @@
 //! Requests, starts, forces and aborts migrations.
 
 use super::abort::abort_undecided;
-use super::stale;
+use super::{stale, volume_bases};
 use crate::command::{PlannedMigration, RebalanceTrigger};
 use crate::migration_group::{self, LimitScope, can_start, may_be_forced};
 use crate::outcome::OpResult;
@@ -75,7 +75,7 @@ fn request(
     let message = format!("{task} from {} to {}: {reason}", feasible.source, feasible.target);
     let reason = state.user().map_or_else(|| reason.to_owned(), |user| format!("{reason} ({user})"));
     state.epoch_grants_mut().reserve(task, epoch.next());
-    state.put_migration(Migration {
+    let migration = Migration {
         id,
         group,
         task: task.clone(),
@@ -90,7 +90,10 @@ fn request(
         history: vec![PhaseTime { phase: MigrationPhase::Requested, at_ms: state.clock_ms() }],
         stats: MigrationStats::default(),
         deadline_ms: None,
-    });
+    };
+    volume_bases::claim(state, &migration);
+    state.put_migration(migration);
+
     let now_ms = state.clock_ms();
     let is_manual = state.user().is_some();
     state.edit_task(task, |task| {

@@ -243,7 +243,9 @@ fn mark_restored(state: &mut State, id: MigrationId) {
 
 fn may_commit(state: &State, migration: &Migration) -> bool {
     let fenced = |task: &Task| task.migration == Some(migration.id) && task.epoch == migration.epoch;
-    migration.phase == MigrationPhase::Restored && state.task(&migration.task).is_some_and(fenced)
+    migration.phase == MigrationPhase::Restored
+        && state.task(&migration.task).is_some_and(fenced)
+        && state.carried_volumes(&migration.task).all(|volume| volume.copy_on(&migration.target).is_some())
 }
 
 /// Commits a migration: transfers ownership of the task to the target node. From this Raft log entry on, the
@@ -257,7 +259,7 @@ fn commit(state: &mut State, mut migration: Migration) {
     let (id, target) = (migration.id, migration.target.clone());
     cancel_target_work(state, &task.id);
     let policy = state.workload(&task.id.workload).map_or(NodeLossPolicy::Wait, |w| w.spec.node_loss());
-    volumes::commit(state, &migration);
+    super::failover::follow_task(state, &migration);
     let lease_ms = state.workload(&task.id.workload).map_or(0, |workload| workload.spec.lease_ms());
     state.epoch_grants_mut().assign(&task.id, epoch, policy, lease_ms);
     let message = format!("from {} to {target}, epoch {epoch}; {id}: {}", migration.source, migration.reason);

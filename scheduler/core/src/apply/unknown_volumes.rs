@@ -75,17 +75,13 @@ fn unknown(
     unknown.take(capacity).map(|(dir, stored)| (dir.clone(), *stored)).collect()
 }
 
-/// All volume directories that the replicated state expects on a node: volumes, volume replicas, volumes of
-/// incoming migrations, and those pending removal.
+/// All volume directories that the replicated state expects on a node: volumes, replicas, bases,
+/// and those pending removal.
 fn known_dirs(state: &State, node: &NodeName) -> BTreeSet<VolumeDir> {
     let volumes = state.volumes();
     let own = volumes.on_node(node).map(|volume| &volume.dir);
-    let replicas = volumes.records().values().flat_map(Volume::replicas);
-    let replicas = replicas.filter(|replica| replica.node == *node).map(|replica| &replica.dir);
-    let incoming = state.migrations().values().filter(|m| m.target == *node && m.is_undecided());
-    let incoming =
-        incoming.flat_map(|m| volumes.of_slot(&m.task).map(|volume| volume.dir.for_migration(m.id)));
-    own.chain(replicas).chain(volumes.discarded_on(node)).cloned().chain(incoming).collect()
+    let copies = volumes.records().values().filter_map(|volume| volume.copy_on(node));
+    own.chain(copies).chain(volumes.discarded_on(node)).cloned().collect()
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 //! wanted and the primary's node is ready.
 
 use super::stale;
+use super::volume_bases::{self, keep_or_discard};
 use super::volumes::existing_group;
 use crate::outcome::{OpResult, Reply};
 use crate::replication::VolumeGroup;
@@ -33,18 +34,19 @@ pub(super) fn start(state: &mut State, id: &VolumeId, node: &NodeName) -> OpResu
     Ok(Reply::Done)
 }
 
-fn retarget(state: &mut State, volume: Volume, node: &NodeName) {
+fn retarget(state: &mut State, mut volume: Volume, node: &NodeName) {
     let (there, elsewhere): (Vec<_>, Vec<_>) = volume.replicas().cloned().partition(|one| one.node == *node);
     let mut retired_replica = None;
     for replica in elsewhere {
         match replica.at_ms {
             Some(_) if retired_replica.is_none() => retired_replica = Some(replica),
-            Some(_) | None => state.discard_volume(&replica.node, replica.dir),
+            Some(_) | None => keep_or_discard(state, &mut volume, replica.node, replica.dir),
         }
     }
     let copy = there.into_iter().next().unwrap_or_else(|| {
         state.info(&volume.id, "Replicating", format!("creating a replica on {node}"));
-        let dir = volume.dir.for_replica(unique_entry(state));
+        let dir = volume_bases::take(&mut volume, node)
+            .unwrap_or_else(|| volume.dir.for_replica(unique_entry(state)));
         VolumeReplica { node: node.clone(), dir, at_ms: None, in_sync: false }
     });
     state.put_volume(Volume { replica: Some(copy), retired_replica, replication_error: None, ..volume });
@@ -63,16 +65,18 @@ pub(super) fn stop(state: &mut State, id: &VolumeId) -> OpResult {
         return Err(stale(format!("the replica of volume {id} is not needed")));
     }
     for volume in group.to_vec() {
-        let volume = discard_replicas(state, volume);
+        let volume = release_replicas(state, volume);
         state.put_volume(volume);
     }
     Ok(Reply::Done)
 }
 
-/// Schedules a volume's replicas for removal. The caller must store or remove the returned volume.
-pub(super) fn discard_replicas(state: &mut State, volume: Volume) -> Volume {
-    volume.replicas().for_each(|replica| state.discard_volume(&replica.node, replica.dir.clone()));
-    Volume { replica: None, retired_replica: None, replication_error: None, ..volume }
+/// Gives up a volume's replicas. The caller must store or remove the returned volume.
+pub(super) fn release_replicas(state: &mut State, mut volume: Volume) -> Volume {
+    for replica in [volume.replica.take(), volume.retired_replica.take()].into_iter().flatten() {
+        keep_or_discard(state, &mut volume, replica.node, replica.dir);
+    }
+    Volume { replication_error: None, ..volume }
 }
 
 /// Marks a volume as writable by a newly placed task. Replicas that were in sync start to lag now.
@@ -162,18 +166,18 @@ pub(super) fn is_redundant(state: &State, node: &NodeName, report: &ReplicaRepor
 
 /// Records that a volume replica has received a newer snapshot, and discards the older (retired) replica that
 /// it supersedes.
-fn store(state: &mut State, volume: Volume, copy: VolumeReplica) {
+fn store(state: &mut State, mut volume: Volume, copy: VolumeReplica) {
     let node = &copy.node;
     if volume.replica.as_ref().is_some_and(|copy| copy.at_ms.is_none()) {
         state.info(&volume.id, "Replicated", format!("the replica on {node} is complete"));
     } else if volume.replication_error.is_some() {
         state.info(&volume.id, "ReplicaCaughtUp", format!("replication to {node} has resumed"));
     }
-    if let Some(retired) = &volume.retired_replica {
-        state.discard_volume(&retired.node, retired.dir.clone());
+    if let Some(retired) = volume.retired_replica.take() {
+        keep_or_discard(state, &mut volume, retired.node, retired.dir);
     }
     let replica = Some(copy);
-    state.put_volume(Volume { replica, retired_replica: None, replication_error: None, ..volume });
+    state.put_volume(Volume { replica, replication_error: None, ..volume });
 }
 
 /// Records the planner's reason why the replicas of a task's volumes are missing or lagging.

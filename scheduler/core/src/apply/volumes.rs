@@ -7,10 +7,11 @@
 //!                   '-> detached: the slot continues without it; it is kept under another name
 //! ```
 
-use super::failover::{follow_task, recover_volumes};
+use super::failover::{forget_copy, recover_volumes};
 use super::namespaces::check_within;
+use super::volume_bases;
 use super::volume_expansion::expanded;
-use super::volume_replicas::{discard_replicas, open_for_writing};
+use super::volume_replicas::{open_for_writing, release_replicas};
 use crate::command::ImportedVolume;
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
@@ -21,7 +22,7 @@ use dray_model::ids::{Epoch, NodeName, TaskId, WorkloadName};
 use dray_model::spec::Template;
 use dray_model::task::DesiredState;
 use dray_model::volume::PROJECT_LABEL;
-use dray_model::{Migration, Task, TaskPhase, Volume, VolumeDir, VolumeId};
+use dray_model::{Task, TaskPhase, Volume, VolumeDir, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Prepares a task's volumes on the node where it is placed, creating missing ones. The old volumes are
@@ -101,7 +102,7 @@ fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
             let own = Volume { used: true, reserved_bytes: volume.reserved_bytes, ..own };
             rescued.entry((replica.node, at_ms)).or_default().push(own);
         }
-        let volume = discard_replicas(state, volume);
+        let volume = discard_copies(state, volume);
         state.put_volume(volume);
     }
     for snapshot in rescued.into_values() {
@@ -118,24 +119,16 @@ fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
     }
 }
 
+fn discard_copies(state: &mut State, volume: Volume) -> Volume {
+    let volume = release_replicas(state, volume);
+    volume_bases::discard_all(state, volume)
+}
+
 /// The lowest numeric suffix, as in `data.1`, that none of a task's detached volumes uses.
 pub(super) fn free_number(state: &State, slot: &TaskId) -> u32 {
     let taken: BTreeSet<&str> =
         state.volumes().all_of_slot(slot).filter_map(|volume| volume.id.number()).collect();
     (1..u32::MAX).find(|number| !taken.contains(number.to_string().as_str())).unwrap_or(u32::MAX)
-}
-
-/// Moves a task's volumes to the target node when its migration commits.
-pub(super) fn commit(state: &mut State, migration: &Migration) {
-    follow_task(state, &migration.task, &migration.target, |dir| dir.for_migration(migration.id));
-}
-
-/// Discards the volume data that the target of an aborted migration has received.
-pub(super) fn abort(state: &mut State, migration: &Migration) {
-    let volumes = state.carried_volumes(&migration.task);
-    for dir in volumes.map(|volume| volume.dir.for_migration(migration.id)).collect::<Vec<_>>() {
-        state.discard_volume(&migration.target, dir);
-    }
 }
 
 /// Marks a task's volumes as used once its node reports that the task has started.
@@ -172,7 +165,7 @@ pub(super) fn delete(state: &mut State, id: &VolumeId) -> OpResult {
 }
 
 fn remove(state: &mut State, volume: Volume) {
-    let volume = discard_replicas(state, volume);
+    let volume = discard_copies(state, volume);
     state.discard_volume(&volume.node, volume.dir.clone());
     state.remove_volume(&volume.id);
     state.info(&volume.id, "Deleted", format!("removing the volume's data from {}", volume.node));
@@ -197,12 +190,10 @@ pub(super) fn forget_node(state: &mut State, node: &NodeName) {
             false => recover_volumes(state, &volumes[0].id.task, state.clock_ms()),
         }
     }
-    let is_concerned = |volume: &&Volume| {
-        volume.replicas().any(|replica| replica.node == *node) || volume.destination.as_ref() == Some(node)
-    };
+    let is_concerned =
+        |volume: &&Volume| volume.copy_on(node).is_some() || volume.destination.as_ref() == Some(node);
     for mut volume in state.volumes().records().values().filter(is_concerned).cloned().collect::<Vec<_>>() {
-        volume.replica.take_if(|replica| replica.node == *node);
-        volume.retired_replica.take_if(|replica| replica.node == *node);
+        forget_copy(&mut volume, node);
         volume.destination.take_if(|destination| destination == node);
         state.put_volume(volume);
     }

@@ -140,7 +140,12 @@ impl<'a> ClusterSnapshot<'a> {
 
     /// Applies a planned migration of `task` to this projection of the cluster.
     pub(crate) fn migrate(&mut self, task: &Task, target: &NodeName) {
-        let claim = ResourceClaim { amounts: self.state.needs(&task.id), ..self.state.claim(task) };
+        let mut claim = self.state.claim(task);
+        let new = self
+            .state
+            .carried_volumes(&task.id)
+            .filter(|volume| volume.reserving_nodes().all(|node| node != target));
+        claim.amounts.disk_bytes = new.map(|volume| volume.reserved_bytes).sum();
         self.add(target, claim, &self.demand(task));
         self.remove(task);
     }

@@ -145,7 +145,7 @@ impl<'a> ReplicaPlanner<'a, '_> {
     }
 
     /// Chooses the node for a volume replica. Prefers nodes that could run the volume's task, then those with
-    /// a partial replica, then those with the fewest volume replicas.
+    /// a partial replica or a base, then those with the fewest volume replicas.
     fn choose(&mut self, group: &VolumeGroup<'a>, is_eligible: impl Fn(&Node) -> bool) -> Option<NodeName> {
         let state = self.state;
         let counts = self.counts.get_or_insert_with(|| count_replicas(state));
@@ -157,8 +157,7 @@ impl<'a> ReplicaPlanner<'a, '_> {
             .values()
             .filter(|node| node.name != group.first().node && is_eligible(node) && has_capacity(node));
         let best = others.min_by_key(|node| {
-            let has_part =
-                group.volumes().flat_map(|volume| volume.replicas()).any(|one| one.node == node.name);
+            let has_part = group.volumes().any(|volume| volume.copy_on(&node.name).is_some());
             (!group.suits(node), !has_part, counts.get(&node.name).copied().unwrap_or(0), &node.name)
         })?;
         *counts.entry(&best.name).or_default() += group.volumes().count();

@@ -93,12 +93,9 @@ impl<'a> ResourceClaim<'a> {
         }
     }
 
-    /// Returns the resources that a task reserves on a migration's target node, including disk space for its
-    /// volumes.
+    /// Returns the resources that a task reserves on a migration's target node.
     fn on_target(tables: &'a StateTables, id: &TaskId) -> Option<ResourceClaim<'a>> {
-        let claim = ResourceClaim::of(tables, tables.tasks.get(id)?);
-        let volumes = tables.carried_volumes(id).map(|volume| volume.reserved_bytes).sum();
-        Some(ResourceClaim { amounts: claim.amounts.plus(disk(volumes)), ..claim })
+        Some(ResourceClaim::of(tables, tables.tasks.get(id)?))
     }
 }
 
@@ -216,14 +213,14 @@ impl AllocationIndex {
     /// Reserves disk space on the nodes that hold a volume and its replicas, each at the volume's full
     /// reserved size, regardless of actual usage.
     pub(super) fn count_volume(&mut self, volume: &Volume) {
-        for node in holders(volume) {
+        for node in volume.reserving_nodes() {
             let entry = self.of_node_mut(node);
             entry.reserved.amounts = entry.reserved.amounts.plus(disk(volume.reserved_bytes));
         }
     }
 
     pub(super) fn drop_volume(&mut self, volume: &Volume) {
-        for node in holders(volume) {
+        for node in volume.reserving_nodes() {
             if let Some(entry) = self.nodes.get_mut(node).map(Arc::make_mut) {
                 entry.reserved.amounts = entry.reserved.amounts.minus(disk(volume.reserved_bytes));
             }
@@ -242,11 +239,6 @@ impl AllocationIndex {
     }
 }
 
-/// Returns the nodes that hold a volume or one of its replicas.
-fn holders(volume: &Volume) -> impl Iterator<Item = &NodeName> {
-    [&volume.node].into_iter().chain(volume.replicas().map(|replica| &replica.node))
-}
-
 /// Returns a resource amount that consists only of disk space.
 pub(crate) fn disk(bytes: u64) -> ResourceAmounts {
     ResourceAmounts { disk_bytes: bytes, ..ResourceAmounts::default() }
@@ -260,5 +252,6 @@ pub(crate) fn has_stopped(task: &Task) -> bool {
 
 /// Returns the resources that a task needs on a migration target, including its volumes.
 pub(super) fn needs_of(tables: &StateTables, id: &TaskId) -> ResourceAmounts {
-    ResourceClaim::on_target(tables, id).map(|claim| claim.amounts).unwrap_or_default()
+    let volumes = tables.carried_volumes(id).map(|volume| volume.reserved_bytes).sum();
+    ResourceClaim::on_target(tables, id).map(|claim| claim.amounts.plus(disk(volumes))).unwrap_or_default()
 }

@@ -449,7 +449,8 @@ impl State {
         if let Some(old) = self.tables.volumes.records().get(id) {
             self.usage.drop_volume(old);
             self.affected.nodes.insert(old.node.clone());
-            self.affected.nodes.extend(old.replica.iter().map(|copy| copy.node.clone()));
+            self.affected.nodes.extend(old.replicas().map(|copy| copy.node.clone()));
+            self.affected.nodes.extend(old.bases.iter().map(|base| base.node.clone()));
         }
     }
 
@@ -496,7 +497,8 @@ impl State {
     /// migrating between.
     fn affect_volume(&mut self, volume: &Volume) {
         self.affected.nodes.insert(volume.node.clone());
-        self.affected.nodes.extend(volume.replica.iter().map(|copy| copy.node.clone()));
+        self.affected.nodes.extend(volume.replicas().map(|copy| copy.node.clone()));
+        self.affected.nodes.extend(volume.bases.iter().map(|base| base.node.clone()));
         self.affect_migration_nodes(|migration| migration.task == volume.id.task);
         self.changes.push(Change::Volume(volume.id.clone()));
     }

@@ -110,6 +110,7 @@ pub(crate) fn op(op: &Op) -> String {
         }
         Op::DeleteWorkload { name, .. } => format!("delete workload {name}"),
         Op::StartReplication { id, node } => format!("replicate {id} to {node}"),
+        Op::DiscardBase { id, node } => format!("discard the base of {id} on {node}"),
         Op::StopReplication { id } => format!("stop replicating {id}"),
         Op::RecordReplicationError { id, .. } => format!("warn about the replica of {id}"),
         Op::PromoteReplica { id } => format!("promote the replica of {id}"),
@@ -204,6 +205,7 @@ pub(crate) fn assignment(assignment: &Assignment) -> Vec<String> {
         VolumeAction::Send { to, replica_dir, interval_ms, .. } => {
             format!("send {dir} to {to} as {replica_dir} every {interval_ms} ms")
         }
+        VolumeAction::Base => format!("base {dir}"),
         VolumeAction::Retain => format!("retain {dir}"),
         VolumeAction::Keep { from, .. } => format!("keep {dir} from {from}"),
     });
@@ -217,9 +219,10 @@ pub(crate) fn volume(v: &Volume) -> String {
         format!(", {kind} on {} ({}) in {}", copy.node, if copy.in_sync { "in sync" } else { &at }, copy.dir)
     };
     let retired = v.retired_replica.iter().map(|copy| replica("retired replica", copy));
+    let bases = v.bases.iter().map(|base| format!(", base on {} in {}", base.node, base.dir));
     let error = v.replication_error.iter().map(|error| format!("; {error}"));
     let copy: String =
-        v.replica.iter().map(|copy| replica("copy", copy)).chain(retired).chain(error).collect();
+        v.replica.iter().map(|copy| replica("copy", copy)).chain(retired).chain(bases).chain(error).collect();
     format!("{} {} {} {used}, in {}{copy}", v.id, v.node, MemoryBytes(v.size_bytes), v.dir)
 }
 

@@ -285,8 +285,12 @@ impl Cluster {
         same("directories", subdirs_in(&home.data_dir.join("containers")))?;
         let volumes = subdirs_in(&home.data_dir.join("volumes"));
         let copies = |volume: Volume| {
-            let copy =
-                volume.copy.into_iter().chain(volume.retired_replica).map(|copy| (copy.node, copy.directory));
+            let copy = volume
+                .copy
+                .into_iter()
+                .chain(volume.retired_replica)
+                .chain(volume.bases)
+                .map(|copy| (copy.node, copy.directory));
             [(volume.node, volume.directory)].into_iter().chain(copy)
         };
         let known = all_volumes.iter().cloned().flat_map(copies).filter(|(on, _)| on == node);

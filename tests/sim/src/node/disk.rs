@@ -115,6 +115,7 @@ impl Node {
             let assignment = self.assignment.volumes.get(&part.replica);
             let is_newer = self.volumes.get(&part.replica).is_none_or(|written| *written <= part.written);
             is_newer
+                && !self.assignment.migrates_into(&part.replica)
                 && matches!(assignment, Some(VolumeAction::Keep { from: source, .. }) if *source == name(from))
         };
         if self.up && parts.iter().all(keeps) {

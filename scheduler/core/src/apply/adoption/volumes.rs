@@ -88,12 +88,14 @@ impl<'a> Adoption<'a> {
     /// Returns the directories on the nodes' disks, except replicas, garbage and incomplete migrations.
     fn candidates(&self) -> BTreeMap<&'a VolumeDir, Candidate<'a>> {
         let reports = self.old.identity().hold().into_iter().flat_map(|hold| &hold.reports);
-        let replicas = self.old.volumes().records().values().flat_map(Volume::replicas);
-        let replicas: BTreeSet<_> = replicas.map(|replica| &replica.dir).collect();
+        let records = || self.old.volumes().records().values();
+        let replicas = records().flat_map(Volume::replicas).map(|replica| &replica.dir);
+        let copies: BTreeSet<_> =
+            replicas.chain(records().flat_map(|volume| &volume.bases).map(|base| &base.dir)).collect();
         let mut all = BTreeMap::new();
         for (node, report) in reports.filter(|(node, _)| self.new.nodes.contains_key(*node)) {
             let is_logged =
-                |dir| replicas.contains(dir) || self.old.volumes().discarded_on(node).any(|one| one == dir);
+                |dir| copies.contains(dir) || self.old.volumes().discarded_on(node).any(|one| one == dir);
             for (dir, stored) in &report.volumes {
                 if !is_secondary(&report.assignment, dir)
                     && (self.ahead_nodes.contains(node) || !is_logged(dir))
@@ -225,6 +227,8 @@ impl<'a> Adoption<'a> {
             let volume = Volume {
                 replica: self.replica_of(volume),
                 retired_replica: None,
+                // Like a discarded directory, a base may have become the current copy.
+                bases: Vec::new(),
                 replication_error: None,
                 ..volume.clone()
             };
@@ -238,9 +242,10 @@ impl<'a> Adoption<'a> {
         let action = |node, dir| self.reports.get(node).and_then(|report| report.volumes.get(dir));
         let (node, dir) = match action(&volume.node, &volume.dir) {
             Some(VolumeAction::Send { node, replica_dir, .. }) => (node, replica_dir),
-            Some(VolumeAction::Keep { .. } | VolumeAction::Retain | VolumeAction::Discard) | None => {
-                volume.replica.as_ref().map(|one| (&one.node, &one.dir))?
-            }
+            Some(
+                VolumeAction::Keep { .. } | VolumeAction::Retain | VolumeAction::Base | VolumeAction::Discard,
+            )
+            | None => volume.replica.as_ref().map(|one| (&one.node, &one.dir))?,
         };
         let is_kept =
             matches!(action(node, dir), Some(VolumeAction::Keep { from, .. }) if *from == volume.node);
@@ -260,10 +265,7 @@ impl<'a> Adoption<'a> {
 fn is_secondary(report: &Assignment, dir: &VolumeDir) -> bool {
     let incoming = report.owned_and_incoming().flat_map(|task| &task.volumes).any(|one| one.dir == *dir);
     (incoming && !is_mounted(report, dir))
-        || matches!(
-            report.volumes.get(dir),
-            Some(VolumeAction::Discard | VolumeAction::Keep { .. } | VolumeAction::Retain)
-        )
+        || report.volumes.get(dir).is_some_and(|action| !action.is_primary())
 }
 
 fn is_mounted(report: &Assignment, dir: &VolumeDir) -> bool {

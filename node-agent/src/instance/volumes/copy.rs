@@ -1,0 +1,94 @@
+//! Opens the two ends of a volume's transfer, for replication and migrations alike.
+
+use std::os::unix::fs::MetadataExt as _;
+
+use anyhow::{Context as _, Result};
+use container_volume::{BlockSender, LocalReplica, LoopDevice};
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+
+use super::LocalVolume;
+use crate::files::remove_file;
+use crate::handle::NodeHandle;
+use crate::machine::volume_links::SenderGuard;
+use crate::machine::{Machine, private_dir};
+
+impl LocalVolume {
+    /// Starts tracking writes to the mounted volume in order to copy it.
+    pub(crate) fn track(&self, node: &NodeHandle) -> Result<BlockSender> {
+        Ok(self.reporting_gaps(BlockSender::open(&self.image(), &self.mount_point())?, node))
+    }
+
+    /// Waits for the sender that knows what the mounted volume's replica lacks.
+    pub(crate) fn replica_sender(
+        &self,
+        machine: &Machine,
+        node: &NodeHandle,
+        cancel: &CancellationToken,
+    ) -> Result<SenderGuard> {
+        if let Some(shared) = machine.volume_links.sender(&self.dir) {
+            let sender = Handle::current()
+                .block_on(cancel.run_until_cancelled(shared.lock_owned()))
+                .context("transfer canceled")?;
+            if sender.is_current() {
+                return Ok(sender);
+            }
+        }
+        Ok(machine.volume_links.share(&self.dir, self.track(node)?))
+    }
+
+    /// Makes `sender` the result of [`Self::replica_sender`].
+    pub(crate) fn set_replica_sender(&self, machine: &Machine, sender: BlockSender) {
+        machine.volume_links.share(&self.dir, sender);
+    }
+
+    pub(crate) fn reporting_gaps(&self, sender: BlockSender, node: &NodeHandle) -> BlockSender {
+        let node = node.clone();
+        let name = self.dir.file_name().unwrap_or_default().display().to_string();
+        sender.on_gap(move |gap| {
+            let message = format!(
+                "write tracking failed for volume {name}, falling back to slow checksum comparison: {gap}"
+            );
+            node.warn(None, "VolumeTrackingGap", message);
+        })
+    }
+
+    /// Opens this copy for updates, creating it if necessary.
+    pub(crate) fn open_replica(&self, machine: &Machine, size_bytes: u64) -> Result<LocalReplica> {
+        private_dir(&self.dir)?;
+        if machine.config.hand_over_mounts {
+            // A handover leaves another name for the primary's file, and no copy.
+            for file in [self.image(), self.incoming_image()] {
+                if file.metadata().is_ok_and(|file| file.nlink() > 1) {
+                    remove_file(&file)?;
+                }
+            }
+        }
+
+        let link = machine.volume_links.replica(&self.dir);
+        Ok(LocalReplica::open(&self.dir, size_bytes.next_multiple_of(4096), link)?)
+    }
+
+    /// Unmounts the volume, and remembers how it differs from its replica, with which it may have swapped roles.
+    pub(super) fn unmount(&self, machine: &Machine) -> Result<()> {
+        let links = &machine.volume_links;
+        let device = links.sender(&self.dir).and_then(|_| LoopDevice::find(&self.image()).ok()?);
+        container_volume::unmount(&self.mount_point())?;
+
+        if let Some(shared) = links.take_sender(&self.dir)
+            && let Some(device) = device
+            && let Ok(mut sender) = shared.try_lock()
+        {
+            sender.demote(&device, &links.replica(&self.dir));
+        }
+        Ok(())
+    }
+
+    /// The disk space that the copy occupies, complete or not.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        self.image()
+            .metadata()
+            .or_else(|_| self.incoming_image().metadata())
+            .map_or(0, |file| file.blocks() * 512)
+    }
+}

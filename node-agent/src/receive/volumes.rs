@@ -1,0 +1,108 @@
+//! An incoming task's volumes. Each arrives as one more snapshot of this node's replica or base.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use anyhow::{Result, ensure};
+use container_volume::{BlockSender, LocalReplica, LoopDevice, VolumeReplicaError};
+use dray_linux::mount::link_across_mounts;
+use dray_model::assignment::{VolumeAction, VolumeAssignment};
+
+use super::MigrationTarget;
+use super::unpack::IncomingTask;
+use crate::files::remove_file;
+use crate::instance::{LocalVolume, attach_volume, local_volume};
+use crate::machine::{Machine, any_loop_minor};
+
+/// How long replication may take to close a replica, and the interval at which to look.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A volume that is attached, and waits for its blocks.
+#[derive(Debug)]
+pub(super) struct IncomingVolume {
+    local: LocalVolume,
+    pub(super) device: LoopDevice,
+    /// Set if the source's copy becomes the replica. It has to see the mount's first write.
+    sender: Option<BlockSender>,
+}
+
+impl IncomingVolume {
+    /// Attaches this node's copy to the loop device `minor`, if that is free.
+    pub(super) fn open(
+        target: &MigrationTarget,
+        task: &IncomingTask,
+        volume: &VolumeAssignment,
+        minor: u32,
+    ) -> Result<(Self, LocalReplica)> {
+        let local = local_volume(&target.machine, &volume.dir);
+        let (mut replica, is_replica) = if task.is_from_checkpoint() {
+            (local.open_replica(&target.machine, volume.size_bytes)?, false)
+        } else {
+            open_for_migration(target, &local, volume)?
+        };
+        if !is_replica {
+            replica.forget_snapshot()?;
+        }
+        if task.is_from_checkpoint() {
+            // A checkpoint has all blocks.
+            replica.start_resync(None, &mut io::sink())?;
+        }
+
+        let device = attach_volume(replica.path(), minor)?;
+        let sender = if is_replica {
+            Some(local.reporting_gaps(replica.prepare_sender(&device, &local.mount_point())?, &target.node))
+        } else {
+            None
+        };
+        Ok((Self { local, device, sender }, replica))
+    }
+
+    /// Uses the `image` and the loop device of a source on this kernel, instead of any base.
+    pub(super) fn take_over(local: LocalVolume, image: &Path) -> Result<Self> {
+        local.finish_replication()?;
+        remove_file(&local.image())?;
+        remove_file(&local.incoming_image())?;
+        link_across_mounts(image, &local.incoming_image())?;
+
+        let device = attach_volume(&local.incoming_image(), any_loop_minor())?;
+        Ok(Self { local, device, sender: None })
+    }
+
+    /// `replica` has been committed, or is `None` for a volume that was taken over.
+    pub(super) fn mount(self, machine: &Machine, replica: Option<&LocalReplica>) -> Result<()> {
+        match (replica, self.sender) {
+            (Some(replica), Some(mut sender)) => {
+                replica.promote(&mut sender)?;
+                self.local.set_replica_sender(machine, sender);
+            }
+            (Some(_), None) => {}
+            (None, _) => std::fs::rename(self.local.incoming_image(), self.local.image())?,
+        }
+        Ok(self.local.mount_on(&self.device)?)
+    }
+}
+
+/// Also returns whether a failover may rely on the copy. While it is open, it can't become complete otherwise.
+fn open_for_migration(
+    target: &MigrationTarget,
+    local: &LocalVolume,
+    volume: &VolumeAssignment,
+) -> Result<(LocalReplica, bool)> {
+    let deadline = Instant::now() + BUSY_TIMEOUT;
+    loop {
+        let opened = local.open_replica(&target.machine, volume.size_bytes);
+        let assignment = target.node.assignment();
+        ensure!(assignment.migrates_into(&volume.dir), "migration canceled");
+
+        if !opened.as_ref().is_err_and(is_busy) || Instant::now() > deadline {
+            return Ok((opened?, assignment.volumes.get(&volume.dir) != Some(&VolumeAction::Base)));
+        }
+        thread::sleep(BUSY_POLL_INTERVAL);
+    }
+}
+
+fn is_busy(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(VolumeReplicaError::Busy { .. } | VolumeReplicaError::Mounted { .. }))
+}

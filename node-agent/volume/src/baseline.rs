@@ -1,0 +1,191 @@
+//! The baseline: how a replica tells a sender what it already has. All numbers are little-endian `u64`s.
+//!
+//! ```text
+//! the sender's link, { start, end }...,                          0, 0    the blocks that have diverged
+//! a new link,  seed, { start, end, one checksum per block }...,  0, 0    all blocks that have data
+//! ```
+//!
+//! Checksums are compared as they arrive, so both nodes read their disks at the same time.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::ops::Range;
+use std::path::Path;
+
+use dray_linux::checksum::ChecksumKey;
+
+use crate::blocks::{BLOCK_BYTES, BlockSet, to_usize};
+use crate::error::{VolumeIoError, failed};
+use crate::image_reader::{ImageReader, drop_page_cache, open};
+use crate::link::LinkId;
+use crate::stream::StreamRecord;
+
+/// How many bytes of a replica each byte of its checksums stands for.
+pub const BYTES_PER_CHECKSUM_BYTE: u64 = BLOCK_BYTES / 8;
+
+const END: [u64; 2] = [0, 0];
+
+/// Reads a baseline, which is untrusted, and nothing beyond it.
+pub(crate) struct BaselineReader<'a> {
+    stream: &'a mut dyn Read,
+    /// The sender's image.
+    path: &'a Path,
+    /// The blocks whose checksums come next.
+    run: Range<u64>,
+}
+
+struct BlockChecksum {
+    offset: u64,
+    sum: u64,
+}
+
+pub(crate) fn write_diverged(out: &mut impl Write, link: LinkId, blocks: &BlockSet) -> io::Result<()> {
+    write_words(out, [link.0])?;
+    write_words(out, blocks.runs().flat_map(|run| [run.start, run.end]))?;
+    write_words(out, END)
+}
+
+pub(crate) fn write_checksums(out: &mut impl Write, link: LinkId, path: &Path) -> Result<(), VolumeIoError> {
+    let unsent = || failed("send the checksums of", path);
+    let (image, size_bytes) = open(path)?;
+    drop_page_cache(&image, path, None)?;
+
+    let key = ChecksumKey::default();
+    write_words(out, [link.0, key.seed()]).map_err(unsent())?;
+
+    let all = BlockSet::full(size_bytes);
+    let mut reader = ImageReader::new(&image, path, size_bytes);
+    while let Some(record) = reader.next(&all)? {
+        if let StreamRecord::Data { offset, data } = record {
+            let sums = data.chunks(to_usize(BLOCK_BYTES)).map(|block| key.checksum(block));
+            write_words(out, [offset, offset + data.len() as u64].into_iter().chain(sums))
+                .map_err(unsent())?;
+        }
+    }
+
+    write_words(out, END).map_err(unsent())
+}
+
+fn write_words(out: &mut impl Write, words: impl IntoIterator<Item = u64>) -> io::Result<()> {
+    words.into_iter().try_for_each(|word| out.write_all(&word.to_le_bytes()))
+}
+
+impl<'a> BaselineReader<'a> {
+    pub(crate) fn start(stream: &'a mut dyn Read, path: &'a Path) -> Result<(LinkId, Self), VolumeIoError> {
+        let mut reader = Self { stream, path, run: 0..0 };
+        Ok((LinkId(reader.word()?), reader))
+    }
+
+    pub(crate) fn diverged(mut self, size_bytes: u64) -> Result<BlockSet, VolumeIoError> {
+        let mut blocks = BlockSet::default();
+        while self.next_run()? {
+            blocks.insert(self.run.start..self.run.end.min(size_bytes));
+        }
+        Ok(blocks)
+    }
+
+    /// Returns the blocks in which the replica may differ from `image`. That is read only as far as the
+    /// replica has data, and `on_read` sees it.
+    pub(crate) fn compare(
+        mut self,
+        image: &File,
+        size_bytes: u64,
+        mut on_read: impl FnMut(StreamRecord<'_>),
+    ) -> Result<BlockSet, VolumeIoError> {
+        let key = ChecksumKey::from_seed(self.word()?);
+        drop_page_cache(image, self.path, None)?;
+
+        let all = BlockSet::full(size_bytes);
+        let mut differing = BlockSet::full(size_bytes);
+        let mut reader = ImageReader::new(image, self.path, size_bytes);
+        let mut theirs = self.next_checksum()?;
+        while theirs.is_some()
+            && let Some(ours) = reader.next(&all)?
+            && let Some(range) = ours.range()
+        {
+            on_read(ours);
+            if matches!(ours, StreamRecord::Hole { .. }) {
+                differing.remove(range.clone());
+            }
+
+            while let Some(block) = theirs.take_if(|block| block.offset < range.end) {
+                if block.matches(ours, &key) {
+                    differing.remove(block.range());
+                } else {
+                    differing.insert(block.range());
+                }
+                theirs = self.next_checksum()?;
+            }
+        }
+
+        // The replica may be longer.
+        while theirs.is_some() {
+            theirs = self.next_checksum()?;
+        }
+        Ok(differing)
+    }
+
+    fn next_checksum(&mut self) -> Result<Option<BlockChecksum>, VolumeIoError> {
+        if self.run.is_empty() && !self.next_run()? {
+            return Ok(None);
+        }
+
+        let offset = self.run.start;
+        self.run.start += BLOCK_BYTES;
+        Ok(Some(BlockChecksum { offset, sum: self.word()? }))
+    }
+
+    /// Returns `false` at the end.
+    fn next_run(&mut self) -> Result<bool, VolumeIoError> {
+        let [start, end] = [self.word()?, self.word()?];
+        if [start, end] == END {
+            return Ok(false);
+        }
+        if start < self.run.end || end <= start || !(start | end).is_multiple_of(BLOCK_BYTES) {
+            return Err(self.error(io::Error::other("its blocks are unaligned or out of order")));
+        }
+
+        self.run = start..end;
+        Ok(true)
+    }
+
+    fn word(&mut self) -> Result<u64, VolumeIoError> {
+        let mut bytes = [0; 8];
+        self.stream.read_exact(&mut bytes).map_err(|cause| self.error(cause))?;
+        Ok(u64::from_le_bytes(bytes))
+    }
+
+    fn error(&self, cause: io::Error) -> VolumeIoError {
+        failed("compare the other node's copy with", self.path)(cause)
+    }
+}
+
+impl BlockChecksum {
+    fn range(&self) -> Range<u64> {
+        self.offset..self.offset + BLOCK_BYTES
+    }
+
+    fn matches(&self, record: StreamRecord<'_>, key: &ChecksumKey) -> bool {
+        let StreamRecord::Data { offset, data } = record else { return false };
+        let start = to_usize(self.offset - offset);
+        data.get(start..start + to_usize(BLOCK_BYTES)).is_some_and(|block| key.checksum(block) == self.sum)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn malformed_baselines_are_rejected() {
+        let image = tempfile::tempfile().unwrap();
+        for runs in [&[][..], &[1, 4096, 7, 0, 0], &[4096, 4096, 0, 0], &[4096, 8192, 7, 0, 4096, 7, 0, 0]] {
+            let mut stream = Vec::new();
+            write_words(&mut stream, [&[1, 2], runs].concat()).unwrap();
+
+            let mut stream = &stream[..];
+            let (_, reader) = BaselineReader::start(&mut stream, Path::new("image")).unwrap();
+            assert!(reader.compare(&image, 1 << 20, |_| ()).is_err(), "{runs:?}");
+        }
+    }
+}

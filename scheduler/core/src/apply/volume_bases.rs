@@ -1,0 +1,85 @@
+//! Bases: the copies of a volume that are neither its primary nor a replica ([`VolumeBase`]).
+//!
+//! ```text
+//! migration to a node without a copy -> in use --commit--> primary
+//!                                        ^  | abort
+//!                              migration |  v
+//!       copy on a drained node --------> unused --> new replica, or discarded
+//! ```
+//!
+//! While a migration is undecided, its target has exactly one copy of each volume, in the same directory.
+
+use dray_model::volume::VolumeBase;
+use dray_model::{Migration, MigrationPhase, NodeName, Volume, VolumeDir, VolumeId};
+
+use super::stale;
+use crate::outcome::{OpResult, Reply};
+use crate::state::State;
+
+/// Makes sure that a migration's target has a copy of each volume, and reserves its disk capacity.
+pub(super) fn claim(state: &mut State, migration: &Migration) {
+    let target = &migration.target;
+    for mut volume in state.carried_volumes(&migration.task).cloned().collect::<Vec<_>>() {
+        if volume.replicas().all(|replica| replica.node != *target) {
+            let dir = take(&mut volume, target).unwrap_or_else(|| volume.dir.for_migration(migration.id));
+            volume.bases.push(VolumeBase { node: target.clone(), dir, unused_since_ms: None });
+            state.put_volume(volume);
+        }
+    }
+}
+
+/// Keeps what an aborted migration has sent, for the next attempt.
+pub(super) fn release(state: &mut State, migration: &Migration) {
+    let target = &migration.target;
+    let has_started = migration.history.iter().any(|entered| entered.phase == MigrationPhase::Reserved);
+    for mut volume in state.volumes().of_slot(&migration.task).cloned().collect::<Vec<_>>() {
+        let Some(dir) = take(&mut volume, target) else { continue };
+        if has_started || dir != volume.dir.for_migration(migration.id) {
+            volume.bases.push(VolumeBase {
+                node: target.clone(),
+                dir,
+                unused_since_ms: Some(state.clock_ms()),
+            });
+        }
+        state.put_volume(volume);
+    }
+}
+
+/// Gives up a former primary or replica. It stays as a base if the volume is on its way to that node, or
+/// may return after a drain.
+pub(super) fn keep_or_discard(state: &mut State, volume: &mut Volume, node: NodeName, dir: VolumeDir) {
+    let migration = state.task(&volume.id.task).and_then(|task| state.migration(task.migration?));
+    let is_target = migration.is_some_and(|migration| migration.is_undecided() && migration.target == node);
+    let is_drained = state.node(&node).is_some_and(|node| node.draining);
+
+    if (is_target || is_drained) && !volume.id.is_detached() {
+        volume.bases.push(VolumeBase { node, dir, unused_since_ms: (!is_target).then(|| state.clock_ms()) });
+    } else {
+        state.discard_volume(&node, dir);
+    }
+}
+
+/// Removes the base on `node` from a volume's record, for another use of its directory.
+pub(super) fn take(volume: &mut Volume, node: &NodeName) -> Option<VolumeDir> {
+    let index = volume.bases.iter().position(|base| base.node == *node)?;
+    Some(volume.bases.remove(index).dir)
+}
+
+pub(super) fn discard(state: &mut State, id: &VolumeId, node: &NodeName) -> OpResult {
+    let mut volume = state.require_volume(id)?.clone();
+    let is_unused = volume.base_on(node).is_some_and(|base| base.unused_since_ms.is_some());
+    let Some(dir) = take(&mut volume, node).filter(|_| is_unused) else {
+        return Err(stale(format!("volume {id} has an unused base on {node}")));
+    };
+
+    state.discard_volume(node, dir);
+    state.put_volume(volume);
+    Ok(Reply::Done)
+}
+
+pub(super) fn discard_all(state: &mut State, mut volume: Volume) -> Volume {
+    for base in std::mem::take(&mut volume.bases) {
+        state.discard_volume(&base.node, base.dir);
+    }
+    volume
+}
