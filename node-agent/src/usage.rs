@@ -4,7 +4,7 @@
 //! The agent also keeps each task's usage history, to hand it to a new leader, and its recent samples, for charts.
 
 use crate::handle::NodeHandle;
-use crate::instance::InstanceContainer;
+use crate::instance::{InstanceContainer, local_volume};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
 use container_runtime::CgroupUsage;
@@ -39,6 +39,7 @@ struct Counters {
     tasks: BTreeMap<InstanceId, BTreeMap<u32, (CgroupUsage, Option<u64>)>>,
     /// The machine's idle CPU ticks and total CPU ticks.
     ticks: (u64, u64),
+    volume_bytes: BTreeMap<TaskId, u64>,
     available_bytes: u64,
 }
 
@@ -130,6 +131,7 @@ fn is_memory_high(machine: &Machine) -> bool {
 
 fn read(machine: &Machine, assignment: &Assignment) -> Result<Counters> {
     let mut tasks = BTreeMap::new();
+    let mut volume_bytes = BTreeMap::new();
     for task in assignment.tasks.values() {
         let id = task.instance();
         let running = |(member, container): (InstanceContainer, &Container)| {
@@ -138,6 +140,9 @@ fn read(machine: &Machine, assignment: &Assignment) -> Result<Counters> {
         };
         let containers = InstanceContainer::containers(&id, task);
         tasks.insert(id, containers.into_iter().filter_map(running).collect());
+
+        let volumes = task.volumes.iter().map(|volume| local_volume(machine, &volume.dir));
+        volume_bytes.insert(task.task.clone(), volumes.map(|local| local.used_bytes()).sum());
     }
     let cpu = KernelStats::current().context("failed to read /proc/stat")?.total;
     let idle = cpu.idle + cpu.iowait.unwrap_or(0);
@@ -147,7 +152,7 @@ fn read(machine: &Machine, assignment: &Assignment) -> Result<Counters> {
         + [cpu.irq, cpu.softirq, cpu.steal].into_iter().flatten().sum::<u64>();
     let available_bytes =
         Meminfo::current().context("failed to read /proc/meminfo")?.mem_available.unwrap_or(u64::MAX);
-    Ok(Counters { at_ms: boot_ms(), tasks, ticks: (idle, idle + busy), available_bytes })
+    Ok(Counters { at_ms: boot_ms(), tasks, volume_bytes, ticks: (idle, idle + busy), available_bytes })
 }
 
 fn record(
@@ -165,7 +170,8 @@ fn record(
         // A restarting task keeps its history and counts as using nothing in the meantime.
         let used =
             each.reduce(combine).or_else(|| histories.tasks.get(&id.task).map(|_| TaskUsage::default()));
-        usage.tasks.extend(used.map(|used| (id.task.clone(), used)));
+        let volume_bytes = now.volume_bytes[&id.task];
+        usage.tasks.extend(used.map(|used| (id.task.clone(), TaskUsage { volume_bytes, ..used })));
     }
     // Keep the last value of non-task usage during a migration, whose overhead is brief and whose memory
     // already counts for its task. Also keep it while a task has no rates yet, or that task would count as
@@ -209,6 +215,7 @@ fn rates(before: &CgroupUsage, now: &CgroupUsage, limit_millis: Option<u64>, ela
         is_at_limit: limit_millis.is_some_and(|limit| cpu_millis * 100 >= limit * AT_LIMIT_PERCENT),
         working_set_bytes: now.working_set_bytes,
         unreclaimable_bytes: now.unreclaimable_bytes,
+        volume_bytes: 0,
     }
 }
 

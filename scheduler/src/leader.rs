@@ -105,6 +105,7 @@ impl Leader {
             if next_check <= started {
                 let liveness = self.cluster.handle().view(|state| self.sessions.check_liveness(state));
                 planning.silent = liveness.silent;
+                planning.transfers = self.transfers.subscribe().borrow().clone();
                 steps.extend(liveness.verdicts.into_iter().map(liveness_step));
                 next_check = started + pause;
             }

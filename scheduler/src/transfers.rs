@@ -1,5 +1,5 @@
 //! Live progress of migrations. Agents report it to the leader, the leader streams it to the followers, and
-//! every scheduler shows it to users. It is kept only in memory: no decision depends on it, and a new leader
+//! every scheduler shows it to users. It is kept only in memory, and a new leader
 //! receives it within a second.
 
 use crate::cluster::Cluster;

@@ -46,12 +46,13 @@ pub(crate) fn is_in_postcopy(migration: &wire::Migration) -> bool {
 /// Formats migration parameters on one line.
 pub(crate) fn format_params(params: &wire::MigrationParams) -> String {
     let (timeout, on_timeout) = (manifest_duration(params.timeout.ms()), params.on_timeout());
+    let kind = if params.stall_timeout { " without progress" } else { "" };
     join_known([
         format!("mode {}", enum_name::of(params.mode())),
         format!("dirty tracking {}", enum_name::of(params.dirty_tracking())),
         format!("downtime budget {}", manifest_duration(params.downtime_budget.ms())),
         if_known(params.max_downtime.ms(), |ms| format!("at most {}", manifest_duration(ms))),
-        format!("timeout {timeout}, then {}", enum_name::of(on_timeout)),
+        format!("timeout {timeout}{kind}, then {}", enum_name::of(on_timeout)),
         if_known(params.bandwidth_bytes_per_second, |rate| format!("bandwidth limit {}", per_second(rate))),
         if params.verify() == wire::Verification::Contents { "contents verified" } else { "" }.into(),
     ])
@@ -60,12 +61,15 @@ pub(crate) fn format_params(params: &wire::MigrationParams) -> String {
 /// Formats the progress of a migration's transfer on one line.
 pub(crate) fn format_progress(progress: &wire::TransferStatus) -> String {
     let sent = progress.sent.unwrap_or_default();
+    let left_s = progress.remaining_bytes.checked_div(progress.bandwidth_bytes_per_second).unwrap_or(0);
     let estimate = |us| format!("estimated freeze {}{}", micros(us), freeze_breakdown(progress));
     join_known([
         format!("round {}", progress.round),
+        if_known(progress.compared_bytes, |amount| format!("{} compared", bytes(amount))),
         if_known(sent.memory, |amount| format!("{} of memory sent", bytes(amount))),
         if_known(sent.files, |amount| format!("{} of files sent", bytes(amount))),
         if_known(progress.remaining_bytes, |amount| format!("{} remaining", bytes(amount))),
+        if_known(left_s, |seconds| format!("about {} left", manifest_duration(seconds.saturating_mul(1000)))),
         if_known(progress.bandwidth_bytes_per_second, |rate| format!("{} sent", per_second(rate))),
         if_known(progress.dirty_bytes_per_second, |rate| format!("{} dirtied", per_second(rate))),
         if_known(progress.estimated_freeze.us(), estimate),

@@ -163,6 +163,7 @@ fn params() -> wire::MigrationParams {
         max_downtime: None,
         allow_file_renumbering: false,
         timeout: from_ms(600_000),
+        stall_timeout: true,
         on_timeout: wire::OnTimeout::Cancel.into(),
         bandwidth_bytes_per_second: 200 << 20,
         engine: wire::MigrationEngine::Auto.into(),
@@ -195,6 +196,7 @@ fn copying() -> wire::Migration {
         progress: Some(wire::TransferStatus {
             round: 2,
             sent: Some(wire::TransferBytes { memory: 300 << 20, files: 1 << 20, checkpoint: 0 }),
+            compared_bytes: 0,
             remaining_bytes: 14 << 20,
             dirty_bytes_per_second: 40 << 20,
             bandwidth_bytes_per_second: 110 << 20,

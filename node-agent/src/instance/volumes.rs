@@ -68,6 +68,11 @@ impl LocalVolume {
         volume::usage(&self.image(), &self.mount_point()).is_ok()
     }
 
+    /// The space in use on the volume, or zero if it isn't mounted.
+    pub(crate) fn used_bytes(&self) -> u64 {
+        volume::usage(&self.image(), &self.mount_point()).map_or(0, |usage| usage.used_bytes)
+    }
+
     /// Mounts the volume unless it is mounted. Its loop device gets the number `minor`, if that is free.
     fn mount(&self, minor: u32) -> Result<(), MountError> {
         if self.is_mounted() {

@@ -323,11 +323,7 @@ impl OutgoingTransfer<'_> {
         spent: Duration,
     ) -> Precopy {
         let Self { source, id, request, candidate, stream, .. } = self;
-        let policy = precopy_policy(request.params, spent).end_before(
-            request.deadline_ms,
-            unix_ms(),
-            CHUNK_BYTES as u64,
-        );
+        let policy = precopy_policy(request, spent);
         let reporter = request.migration.as_ref().map(|assigned| ProgressReporter {
             transfers: source.transfers.clone(),
             migration: assigned.migration,
@@ -547,8 +543,12 @@ fn dirty_tracking(params: MigrationParams) -> Option<DirtyTracking> {
     }
 }
 
-fn precopy_policy(params: MigrationParams, spent: Duration) -> PrecopyPolicy {
-    PrecopyPolicy {
+fn precopy_policy(request: &TransferRequest, spent: Duration) -> PrecopyPolicy {
+    /// Unlike `Duration::MAX`, this can be added to an `Instant`.
+    const NEVER: Duration = Duration::from_secs(1 << 32);
+
+    let params = request.params;
+    let policy = PrecopyPolicy {
         precopy: params.mode.has_precopy(),
         single_round: params.mode == MigrationMode::PostCopy,
         budget: Duration::from_millis(params.downtime_budget_ms),
@@ -558,5 +558,11 @@ fn precopy_policy(params: MigrationParams, spent: Duration) -> PrecopyPolicy {
             OnTimeout::Force | OnTimeout::PostCopy => true,
         },
         limit: params.bandwidth_bytes_per_s,
+    };
+
+    if params.is_stall_timeout {
+        PrecopyPolicy { timeout: NEVER, ..policy }
+    } else {
+        policy.end_before(request.deadline_ms, unix_ms(), CHUNK_BYTES as u64)
     }
 }

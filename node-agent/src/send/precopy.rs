@@ -90,6 +90,9 @@ impl Precopy {
 
     fn copy(&mut self) -> Result<()> {
         self.source.machine.failpoint_blocking("source-precopy")?;
+        if let Some(reporter) = &self.reporter {
+            reporter.report_start(self.round_number());
+        }
         self.trees.volumes.resync(&self.stream)?;
         self.send_logs()?;
         let mut state = RoundState {

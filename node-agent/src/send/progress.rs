@@ -14,13 +14,20 @@ pub(super) struct ProgressReporter {
 }
 
 impl ProgressReporter {
+    pub(super) fn report_start(&self, round: u32) {
+        self.transfers.publish(
+            self.migration,
+            LiveProgress::sending(TransferStatus { round, ..TransferStatus::default() }, &self.outbox),
+        );
+    }
+
     /// Publishes a migration's progress, with the dirty rate, bandwidth and freeze time estimated after a
     /// pre-copy round.
     pub(super) fn report_decision(&self, decision: &PrecopyDecision, round: u32, remaining_bytes: u64) {
         let estimate = decision.estimate;
         let decided = TransferStatus {
             round,
-            sent: self.outbox.sent(),
+
             remaining_bytes,
             dirty_bytes_per_s: estimate.dirty_rate,
             bandwidth_bytes_per_s: estimate.bandwidth,
@@ -28,6 +35,7 @@ impl ProgressReporter {
             estimated_memory_us: micros(estimate.memory),
             estimated_files_us: micros(estimate.files),
             throttle_percent: (1000 - estimate.throttle_permille.min(1000)) / 10,
+            ..TransferStatus::default()
         };
         self.transfers.publish(self.migration, LiveProgress::sending(decided, &self.outbox));
     }

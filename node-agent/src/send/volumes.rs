@@ -14,7 +14,7 @@ use crate::transfer::{Archive, Outbox, OutboxItem, TreeChecksums};
 use anyhow::{Context as _, Result, bail};
 use container_checkpoint::Checksums;
 use container_checkpoint::watches::watched_devices;
-use container_volume::{VolumeFreezeGuard, freeze};
+use container_volume::{VolumeFreezeGuard, compared_bytes, freeze};
 use dray_model::assignment::VolumeAction;
 use dray_proto::internal::MigrateVolume;
 use dray_proto::internal::migrate_request::Message;
@@ -77,7 +77,11 @@ impl VolumeSender {
             let Some(name) = unsynced.take() else { continue };
             let link = source.link().map(|link| link.0);
             stream.outbox.put(OutboxItem::Control(Message::Volume(MigrateVolume { name, link })))?;
-            source.resync(&mut chunk_reader(|| stream.outbox.block_on(stream.baseline())?))?;
+            source.resync(&mut chunk_reader(|| {
+                let chunk = stream.outbox.block_on(stream.baseline())??;
+                stream.outbox.count_compared(compared_bytes(chunk.len()));
+                Ok(chunk)
+            }))?;
         }
         Ok(())
     }

@@ -101,6 +101,7 @@ mod tests {
             max_downtime_ms: None,
             allow_file_renumbering: false,
             timeout_ms: 1000,
+            is_stall_timeout: false,
             on_timeout: OnTimeout::Cancel,
             bandwidth_bytes_per_s: Some(50 * MB),
             engine: MigrationEngine::Criu,

@@ -81,6 +81,8 @@ struct Counters {
     checkpoint: AtomicU64,
     /// Total bytes of memory, files and CRIU images, before compression.
     content: AtomicU64,
+    /// Bytes of volumes that have been compared with copies on the target.
+    compared: AtomicU64,
 }
 
 impl Outbox {
@@ -168,6 +170,14 @@ impl Outbox {
     /// compression.
     pub(crate) fn content(&self) -> u64 {
         self.sent.content.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_compared(&self, bytes: u64) {
+        self.sent.compared.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub(super) fn compared_bytes(&self) -> u64 {
+        self.sent.compared.load(Ordering::Relaxed)
     }
 
     /// Queues an item for the migration's target, blocking the thread while the queue is full.

@@ -1,10 +1,15 @@
 //! Progress of running migrations, which the leader shows to users.
 
 use super::Outbox;
+use agent_core::rate::rate;
 use dray_model::ids::MigrationId;
 use dray_model::migration::TransferStatus;
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
+
+/// After this long, a round says more about the rate than those before it.
+const RATE_WINDOW_MIN: Duration = Duration::from_secs(2);
 
 /// Progress of all migrations to and from this node. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -32,32 +37,46 @@ impl Transfers {
 pub(crate) struct LiveProgress {
     /// The migration's progress as last computed between pre-copy rounds.
     baseline: TransferStatus,
-    /// The migration's send queue, whose counters give the bytes sent since `baseline`. `None` when this node
-    /// is a target that fetches memory by post-copy.
-    outbox: Option<Outbox>,
+    /// `None` when this node is a target that fetches memory by post-copy.
+    round: Option<RoundStart>,
+}
+
+#[derive(Debug, Clone)]
+struct RoundStart {
+    outbox: Outbox,
+    content_bytes: u64,
+    at: Instant,
 }
 
 impl LiveProgress {
     /// Creates the progress record of an outgoing migration.
     pub(crate) fn sending(baseline: TransferStatus, outbox: &Outbox) -> LiveProgress {
-        LiveProgress { baseline, outbox: Some(outbox.clone()) }
+        let round =
+            RoundStart { outbox: outbox.clone(), content_bytes: outbox.content(), at: Instant::now() };
+        LiveProgress { baseline, round: Some(round) }
     }
 
     /// Creates the progress record of a migration whose target is fetching the remaining memory by post-copy.
     pub(crate) fn fetching(remaining_bytes: u64) -> LiveProgress {
         LiveProgress {
             baseline: TransferStatus { remaining_bytes, ..TransferStatus::default() },
-            outbox: None,
+            round: None,
         }
     }
 
     /// Returns the migration's current progress.
     pub(crate) fn current(&self) -> TransferStatus {
-        let Some(outbox) = &self.outbox else { return self.baseline };
-        let sent = outbox.sent();
-        let since = sent.total().saturating_sub(self.baseline.sent.total());
+        let Some(RoundStart { outbox, content_bytes, at }) = &self.round else { return self.baseline };
+        let since = outbox.content() - content_bytes;
+        let bandwidth_bytes_per_s = if at.elapsed() > RATE_WINDOW_MIN {
+            rate(since, at.elapsed())
+        } else {
+            self.baseline.bandwidth_bytes_per_s
+        };
         TransferStatus {
-            sent,
+            sent: outbox.sent(),
+            compared_bytes: outbox.compared_bytes(),
+            bandwidth_bytes_per_s,
             remaining_bytes: self.baseline.remaining_bytes.saturating_sub(since),
             ..self.baseline
         }

@@ -20,9 +20,6 @@ use crate::image_reader::{ImageReader, drop_page_cache, open};
 use crate::link::LinkId;
 use crate::stream::StreamRecord;
 
-/// How many bytes of a replica each byte of its checksums stands for.
-pub const BYTES_PER_CHECKSUM_BYTE: u64 = BLOCK_BYTES / 8;
-
 const END: [u64; 2] = [0, 0];
 
 /// Reads a baseline, which is untrusted, and nothing beyond it.
@@ -37,6 +34,11 @@ pub(crate) struct BaselineReader<'a> {
 struct BlockChecksum {
     offset: u64,
     sum: u64,
+}
+
+/// Returns roughly how much of a replica a part of its checksums stands for, in whole mebibytes.
+pub fn compared_bytes(baseline_bytes: usize) -> u64 {
+    (baseline_bytes as u64 / 8 * BLOCK_BYTES) >> 20 << 20
 }
 
 pub(crate) fn write_diverged(out: &mut impl Write, link: LinkId, blocks: &BlockSet) -> io::Result<()> {

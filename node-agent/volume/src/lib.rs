@@ -50,7 +50,7 @@ mod tracker;
 mod undo;
 
 pub use at_rest::ImageAtRest;
-pub use baseline::BYTES_PER_CHECKSUM_BYTE;
+pub use baseline::compared_bytes;
 pub use counters::Sectors;
 pub use error::VolumeIoError;
 pub use image::{

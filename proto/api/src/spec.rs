@@ -120,7 +120,7 @@ structs! {
         engine,
         downtime_budget = MigrationPolicy::default().downtime_budget,
         max_downtime,
-        timeout = MigrationPolicy::default().timeout,
+        timeout,
         on_timeout,
         bandwidth,
         verify,

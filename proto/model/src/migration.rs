@@ -44,6 +44,9 @@ pub struct Migration {
     /// When the leader aborts or forces the migration, in Unix milliseconds. `None` while the migration is
     /// queued.
     pub deadline_ms: Option<u64>,
+    /// The bytes that had been sent or compared when the deadline was last extended.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub progress_bytes: u64,
 }
 
 impl Migration {

@@ -643,9 +643,10 @@ pub struct MigrationPolicy {
     /// Hard limit on the freeze time; see [`crate::migration::MigrationParams::max_downtime_ms`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_downtime: Option<Duration>,
-    /// Maximum time from when a migration leaves the queue until the task is frozen.
-    #[serde(with = "duration")]
-    pub timeout: Duration,
+    /// Maximum time from when a migration leaves the queue until the task is frozen. Without one, only
+    /// [`Self::STALL_TIMEOUT`] applies.
+    #[serde(skip_serializing_if = "Option::is_none", with = "crate::job::optional")]
+    pub timeout: Option<Duration>,
     /// What happens to a migration whose pre-copy has not converged when `timeout` expires.
     pub on_timeout: OnTimeout,
     /// Bandwidth limit for migration traffic while the task is running, in bytes per second. `None` means
@@ -698,9 +699,7 @@ impl Default for MigrationPolicy {
             engine: MigrationEngine::default(),
             downtime_budget: Duration::from_millis(100),
             max_downtime: None,
-            // The task keeps running during pre-copy, so a long timeout is cheap. One minute would be too
-            // short for large tasks: at 1 Gbit/s, 64 GiB take ten minutes.
-            timeout: Duration::from_secs(600),
+            timeout: None,
             on_timeout: OnTimeout::default(),
             bandwidth: None,
             verify: Verification::default(),
@@ -736,6 +735,9 @@ pub struct MigrationOverrides {
 }
 
 impl MigrationPolicy {
+    /// How long a migration without a `timeout` may make no progress.
+    pub const STALL_TIMEOUT: Duration = Duration::from_secs(600);
+
     /// Applies a migration request's overrides to the workload's policy. The mode `never` cannot be
     /// overridden.
     #[must_use]
@@ -749,7 +751,7 @@ impl MigrationPolicy {
             engine: overrides.engine.unwrap_or(self.engine),
             downtime_budget: overrides.downtime_budget.unwrap_or(self.downtime_budget),
             max_downtime: overrides.max_downtime.or(self.max_downtime),
-            timeout: overrides.timeout.unwrap_or(self.timeout),
+            timeout: overrides.timeout.or(self.timeout),
             on_timeout: overrides.on_timeout.unwrap_or(self.on_timeout),
             bandwidth: overrides.bandwidth.or(self.bandwidth),
             verify: overrides.verify.unwrap_or(self.verify),

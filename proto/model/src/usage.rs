@@ -50,6 +50,8 @@ pub struct TaskUsage {
     pub working_set_bytes: u64,
     /// Memory usage excluding all page cache. The kernel can free this memory only by killing processes.
     pub unreclaimable_bytes: u64,
+    /// The space in use on the task's volumes.
+    pub volume_bytes: u64,
 }
 
 /// Resource usage of a node's tasks and other processes since its last report.

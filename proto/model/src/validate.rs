@@ -191,11 +191,12 @@ pub fn policy_violations(prefix: &str, policy: &MigrationPolicy) -> Vec<Violatio
 }
 
 fn check_policy(found: &mut Violations<'_>, policy: &MigrationPolicy) {
-    found.check_duration("timeout", policy.timeout, SECOND..=DAY);
+    let limit = policy.timeout.unwrap_or(MigrationPolicy::STALL_TIMEOUT);
+    found.check_duration("timeout", limit, SECOND..=DAY);
     found.check_duration("downtimeBudget", policy.downtime_budget, Duration::from_millis(1)..=HOUR);
-    let [budget, timeout] = [policy.downtime_budget, policy.timeout].map(format_duration);
+    let [budget, timeout] = [policy.downtime_budget, limit].map(format_duration);
     let problem = format!("{budget} must be less than the timeout ({timeout})");
-    found.check(policy.downtime_budget < policy.timeout, "downtimeBudget", problem);
+    found.check(policy.downtime_budget < limit, "downtimeBudget", problem);
     if let Some(limit) = policy.max_downtime {
         found.check_duration("maxDowntime", limit, Duration::from_millis(1)..=DAY);
         let problem = format!(

@@ -25,6 +25,7 @@ impl From<TaskUsage> for wire::TaskUsage {
             at_limit: usage.is_at_limit,
             working_set_bytes: usage.working_set_bytes,
             unreclaimable_bytes: usage.unreclaimable_bytes,
+            volume_bytes: usage.volume_bytes,
         }
     }
 }
@@ -38,6 +39,7 @@ impl From<wire::TaskUsage> for TaskUsage {
             is_at_limit: usage.at_limit,
             working_set_bytes: usage.working_set_bytes,
             unreclaimable_bytes: usage.unreclaimable_bytes,
+            volume_bytes: usage.volume_bytes,
         }
     }
 }

@@ -219,6 +219,7 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::ReserveMigration { id, limits, link_limit } => {
             migrations::reserve(state, *id, limits, *link_limit)
         }
+        Op::ExtendMigration { id, progress_bytes } => migrations::extend(state, *id, *progress_bytes),
         Op::ForceMigration { id } => migrations::force(state, *id),
         Op::AbortMigration { id, failure } => migrations::abort(state, *id, failure),
         Op::Report(report) => report::apply(state, report),

@@ -368,6 +368,8 @@ pub enum Op {
         /// The migration to force, or any member of a migration group.
         id: MigrationId,
     },
+    /// Restarts the timeout of a migration that has sent or compared `progress_bytes` so far.
+    ExtendMigration { id: MigrationId, progress_bytes: u64 },
     /// Records that a drain has no more tasks that it can migrate.
     RecordDrainResult {
         node: NodeName,

@@ -172,6 +172,8 @@ pub struct TaskLoad {
     pub demand: Demand,
     /// Length of the task's usage history.
     pub span_ms: u64,
+    /// The space in use on the task's volumes.
+    pub volume_bytes: u64,
 }
 
 /// The load of the whole cluster at one point in time, assuming that all in-progress migrations succeed.

@@ -108,10 +108,18 @@ pub(crate) fn may_be_forced<'a>(state: &State, members: impl IntoIterator<Item =
         OnTimeout::Cancel => false,
         OnTimeout::Force | OnTimeout::PostCopy => true,
     };
-    members.into_iter().all(|m| {
-        let copying = MigrationPhase::Prepared <= m.phase && m.phase <= MigrationPhase::Converged;
-        copying && !m.forced && forcible(&m.params) && state.is_ready(&m.source)
-    })
+    members.into_iter().all(|m| is_copying(state, m) && forcible(&m.params))
+}
+
+/// Whether progress restarts a migration's timeout.
+pub(crate) fn may_be_extended(state: &State, migration: &Migration) -> bool {
+    migration.params.is_stall_timeout && is_copying(state, migration)
+}
+
+fn is_copying(state: &State, migration: &Migration) -> bool {
+    (MigrationPhase::Prepared..=MigrationPhase::Converged).contains(&migration.phase)
+        && !migration.forced
+        && state.is_ready(&migration.source)
 }
 
 /// Maximum number of attempts by a drain to migrate a task. Each attempt may freeze the task briefly.

@@ -15,6 +15,7 @@ pub(crate) mod room;
 mod shortage;
 mod snapshot;
 mod tally;
+mod transfer;
 pub mod waiting;
 
 pub(crate) use constraints::{Constraints, SoftRuleScore, mebibytes};
@@ -32,6 +33,8 @@ pub(crate) use shortage::{capacity_warning, rule_warnings};
 pub use snapshot::ClusterSnapshot;
 pub(crate) use snapshot::Horizon;
 pub use tally::FilterSummary;
+pub use transfer::VolumeTransfer;
+pub(crate) use transfer::{LinkRates, transfer_time};
 
 use crate::checkpoints::{StartSource, required_capabilities};
 use crate::floating_ips;
@@ -46,7 +49,7 @@ use dray_model::placement::{Affinity, CountedResources, TopologySpread};
 use dray_model::resources::{CpuMillis, MemoryBytes, ResourceAmounts};
 use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadSpec};
 use dray_model::{Liveness, Migration, MigrationPhase, Node, Task, VolumeId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// The requirements that a node must meet to run one task.
 #[derive(Debug, Clone)]
@@ -60,8 +63,8 @@ pub struct TaskRequirements {
     pub restore: Option<RestoreRequirements>,
     /// The node that the task is migrating from.
     pub source_node: Option<NodeName>,
-    /// The nodes that have copies of a migrating task's volumes, and the disk capacity that these reserve.
-    pub volume_copies: BTreeMap<NodeName, u64>,
+    /// The volumes that a migrating task takes along.
+    pub volumes: VolumeTransfer,
     /// Nodes that haven't finished cleaning up after an earlier migration of the task.
     pub leftovers: Vec<(NodeName, MigrationId)>,
     /// Nodes where another task has one of the device numbers that the task must keep.
@@ -110,7 +113,7 @@ impl TaskRequirements {
             selector: template.node_selector.clone(),
             restore: None,
             source_node: None,
-            volume_copies: BTreeMap::new(),
+            volumes: VolumeTransfer::default(),
             leftovers: Vec::new(),
             device_clashes: Vec::new(),
             pinned: None,
@@ -182,7 +185,7 @@ impl TaskRequirements {
         TaskRequirements {
             restore: Some(restore),
             source_node: task.node.clone(),
-            volume_copies: volume_copies(state, &task.id),
+
             floating_ip: Ok(task.floating_ip),
             leftovers: leftovers(state, &task.id),
             device_clashes: clashes.map(|(node, other)| (node.clone(), other.clone())).collect(),
@@ -190,19 +193,6 @@ impl TaskRequirements {
             ..TaskRequirements::of_template(template)
         }
     }
-}
-
-fn volume_copies(state: &State, task: &TaskId) -> BTreeMap<NodeName, u64> {
-    let mut copies = BTreeMap::new();
-    for volume in state.carried_volumes(task) {
-        for replica in volume.replicas() {
-            *copies.entry(replica.node.clone()).or_default() += volume.reserved_bytes;
-        }
-        for base in &volume.bases {
-            copies.entry(base.node.clone()).or_default();
-        }
-    }
-    copies
 }
 
 /// Returns the disk space that a template's volumes need beyond what each already has reserved.
@@ -257,7 +247,7 @@ fn feasible_with(
     if let Some((_, migration)) = needs.leftovers.iter().find(|(name, _)| *name == node.name) {
         return Err(PlacementBlocker::Leftover { migration: *migration });
     }
-    let reserved_bytes = needs.volume_copies.get(&node.name).copied().unwrap_or(0);
+    let reserved_bytes = needs.volumes.reserved_bytes_on(&node.name);
     check_capacity(needs.amounts.minus(disk(reserved_bytes)), free)
 }
 

@@ -25,7 +25,8 @@ use crate::migration_group::LimitScope;
 use crate::place::ClusterSnapshot;
 use crate::place::room::Room;
 use crate::state::State;
-use dray_model::ids::{NodeName, TaskId, WorkloadName};
+use dray_model::ids::{MigrationId, NodeName, TaskId, WorkloadName};
+use dray_model::migration::TransferStatus;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -51,6 +52,8 @@ pub struct PlannerConfig {
     pub silent: BTreeSet<NodeName>,
     /// Measured node and task load, as of the load balancer's last run.
     pub loads: Arc<ClusterLoad>,
+    /// The last reported progress of each running migration.
+    pub transfers: BTreeMap<MigrationId, TransferStatus>,
     /// How long a node may be lost before the volume replicas that it holds are recreated elsewhere.
     pub rebuild_delay_ms: u64,
 }
@@ -66,6 +69,7 @@ impl Default for PlannerConfig {
             retry_ms: 10_000,
             silent: BTreeSet::new(),
             loads: Arc::default(),
+            transfers: BTreeMap::new(),
             rebuild_delay_ms: 300_000,
         }
     }
@@ -161,7 +165,7 @@ impl Plan {
 /// conflict.
 pub fn plan(state: &State, now_ms: u64, config: &PlannerConfig) -> Plan {
     let mut plan = Plan { steps_max: config.steps_max, ..Plan::default() };
-    deadlines::plan_timeouts(state, now_ms, &mut plan);
+    deadlines::plan_timeouts(state, now_ms, config, &mut plan);
     checkpoints::plan_timeouts(state, now_ms, &mut plan);
     // Runs before workloads are removed, because removal drops some checkpoint records.
     checkpoints::plan_pruning(state, &mut plan);

@@ -37,7 +37,6 @@ items:
     migration:
       mode: auto
       downtimeBudget: 100ms
-      timeout: 10m
       onTimeout: cancel
       verify: state
       automatic: true
@@ -255,6 +254,7 @@ items:
     verify: state
     allowFileRenumbering: false
     engine: auto
+    stallTimeout: true
   forced: false
   history:
   - phase: requested
@@ -334,6 +334,7 @@ items:
     verify: state
     allowFileRenumbering: false
     engine: auto
+    stallTimeout: true
   forced: false
   history:
   - phase: requested
@@ -372,6 +373,7 @@ items:
     verify: state
     allowFileRenumbering: false
     engine: auto
+    stallTimeout: true
   forced: false
   progress:
     round: 2
@@ -386,6 +388,7 @@ items:
     estimatedMemory: 27ms
     estimatedFiles: 110ms
     throttlePercent: 20
+    comparedBytes: 0
   history:
   - phase: requested
     at: "2023-11-14T22:13:20.000Z"
@@ -452,7 +455,6 @@ items:
       migration:
         mode: auto
         downtimeBudget: 100ms
-        timeout: 10m
         onTimeout: cancel
         verify: state
         automatic: true
@@ -527,7 +529,6 @@ items:
       migration:
         mode: auto
         downtimeBudget: 100ms
-        timeout: 10m
         onTimeout: cancel
         verify: state
         automatic: true
@@ -589,7 +590,6 @@ items:
       migration:
         mode: auto
         downtimeBudget: 100ms
-        timeout: 10m
         onTimeout: cancel
         verify: state
         automatic: true
@@ -648,6 +648,7 @@ items:
     freeBytes: 3221225472
     usedInodes: 1000
     freeInodes: 0
+  bases: []
 - apiVersion: dray/v1
   kind: Volume
   metadata:
@@ -658,6 +659,7 @@ items:
   sizeBytes: 10737418240
   reservedBytes: 10737418240
   directory: db-0.data.1690000000000@1
+  bases: []
 - apiVersion: dray/v1
   kind: Event
   metadata:

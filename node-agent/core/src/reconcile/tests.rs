@@ -57,6 +57,7 @@ fn migration(side: Side, phase: MigrationPhase) -> MigrationAssignment {
             max_downtime_ms: None,
             allow_file_renumbering: false,
             timeout_ms: 60_000,
+            is_stall_timeout: false,
             on_timeout: OnTimeout::Cancel,
             bandwidth_bytes_per_s: None,
             engine: dray_model::spec::MigrationEngine::Criu,

@@ -158,7 +158,7 @@ fn full() -> spec::WorkloadSpec {
             mode: spec::MigrationMode::PreCopy,
             downtime_budget: Duration::from_millis(250),
             max_downtime: Some(Duration::from_secs(2)),
-            timeout: Duration::from_secs(60),
+            timeout: Some(Duration::from_secs(60)),
             on_timeout: spec::OnTimeout::PostCopy,
             bandwidth: Some(MemoryBytes(50 << 20)),
             verify: spec::Verification::Contents,

@@ -21,6 +21,9 @@ pub struct MigrationParams {
     pub max_downtime_ms: Option<u64>,
     /// Maximum time from when the migration leaves the queue until the task is frozen.
     pub timeout_ms: u64,
+    /// Whether progress restarts `timeout_ms`. Only the leader enforces it then.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub is_stall_timeout: bool,
     /// What happens if pre-copy hasn't converged within `timeout_ms`. The leader enforces this; the source's
     /// agent only uses it to decide how hard to push for convergence.
     pub on_timeout: OnTimeout,
@@ -129,6 +132,7 @@ mod tests {
             max_downtime_ms: None,
             allow_file_renumbering: false,
             timeout_ms: 600_000,
+            is_stall_timeout: false,
             on_timeout: OnTimeout::Cancel,
             bandwidth_bytes_per_s: None,
             engine: MigrationEngine::Criu,

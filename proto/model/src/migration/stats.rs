@@ -90,6 +90,8 @@ pub struct TransferStatus {
     pub round: u32,
     /// Bytes that the migration has sent so far.
     pub sent: TransferBytes,
+    /// Bytes of volumes that have been compared with copies on the target.
+    pub compared_bytes: u64,
     /// Bytes that the migration is known to have left to send.
     pub remaining_bytes: u64,
     /// The rate at which the task dirties its memory and files.

@@ -366,6 +366,7 @@ fn placeholder_params() -> MigrationParams {
         max_downtime_ms: None,
         allow_file_renumbering: false,
         timeout_ms: 0,
+        is_stall_timeout: false,
         on_timeout: OnTimeout::Cancel,
         bandwidth_bytes_per_s: None,
         engine: dray_model::spec::MigrationEngine::Criu,

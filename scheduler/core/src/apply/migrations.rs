@@ -3,7 +3,7 @@
 use super::abort::abort_undecided;
 use super::{stale, volume_bases};
 use crate::command::{PlannedMigration, RebalanceTrigger};
-use crate::migration_group::{self, LimitScope, can_start, may_be_forced};
+use crate::migration_group::{self, LimitScope, can_start, may_be_extended, may_be_forced};
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::place::{
@@ -90,6 +90,7 @@ fn request(
         history: vec![PhaseTime { phase: MigrationPhase::Requested, at_ms: state.clock_ms() }],
         stats: MigrationStats::default(),
         deadline_ms: None,
+        progress_bytes: 0,
     };
     volume_bases::claim(state, &migration);
     state.put_migration(migration);
@@ -126,6 +127,24 @@ pub(super) fn reserve(
         migration.deadline_ms = Some(now_ms.saturating_add(migration.params.timeout_ms));
 
         state.put_migration(migration);
+    }
+    Ok(Reply::Done)
+}
+
+/// Restarts the timeout of a migration that makes progress, and of those in its group that wait for it.
+pub(super) fn extend(state: &mut State, id: MigrationId, progress_bytes: u64) -> OpResult {
+    if !state.migration(id).is_some_and(|migration| may_be_extended(state, migration)) {
+        return Err(stale(format!("{id} can be extended")));
+    }
+
+    for mut member in migration_group::members_of(state, id).unwrap_or_default() {
+        if member.id == id {
+            member.progress_bytes = progress_bytes;
+        }
+        if may_be_extended(state, &member) {
+            member.deadline_ms = Some(state.clock_ms().saturating_add(member.params.timeout_ms));
+            state.put_migration(member);
+        }
     }
     Ok(Reply::Done)
 }

@@ -120,7 +120,9 @@ fn empty<'a>(
                 && constraints.check(snapshot, node, Horizon::Now).is_ok()
                 && planner.accepts(&constraints, node)
         })?;
-        budget -= added + planner.price(task, load.cores) / EMPTY_PAYBACK_PERIODS;
+        let price =
+            planner.price(task, load.cores) + planner.volume_price(&constraints, &target.name, load.cores);
+        budget -= added + price / EMPTY_PAYBACK_PERIODS;
         let reason =
             format!("consolidation: emptying {} because its tasks fit on the other nodes", source.name);
         (budget > 0.0 && planner.migrate(task, &target.name, reason)).then_some(())?;

@@ -7,8 +7,8 @@ use crate::disruption_budget::DisruptionBudgets;
 use crate::load::ClusterLoad;
 use crate::outcome::BlockedTask;
 use crate::place::{
-    ClusterSnapshot, Constraints, Horizon, MigrationRequest, Ranking, best_tracking, check_preflight,
-    migration_constraints,
+    ClusterSnapshot, Constraints, Horizon, LinkRates, MigrationRequest, Ranking, best_tracking,
+    check_preflight, migration_constraints, transfer_time,
 };
 use crate::state::State;
 use dray_model::balancer::BalancerSettings;
@@ -35,6 +35,8 @@ const PAYBACK_S: f32 = 600.0;
 const FIXED_PRICE: f32 = 34.0;
 const PRICE_PER_FROZEN_S: f32 = 10.0;
 const PRICE_PER_GIB: f32 = 5.0;
+/// Sending and storing a volume keeps about one core busy.
+const PRICE_PER_COPYING_S: f32 = 1.0;
 /// Core count below which a migration's assumed cost scales down with node size. Otherwise contention on a
 /// small node could never outweigh that cost.
 const FULL_PRICE_CORES: f32 = 4.0;
@@ -67,6 +69,7 @@ pub(super) struct Planner<'a> {
     pub(super) plan: BalancePlan,
     /// Tasks that the balancing plan already migrates or preempts.
     pub(super) touched: BTreeSet<&'a TaskId>,
+    rates: LinkRates<'a>,
     trigger: RebalanceTrigger,
     migrations_left: u32,
     migrations_by_node: BTreeMap<&'a NodeName, u32>,
@@ -106,6 +109,7 @@ impl<'a> Planner<'a> {
             search_budget: SEARCH_BUDGET,
             plan: BalancePlan::default(),
             touched: BTreeSet::new(),
+            rates: LinkRates::of(state),
             trigger,
             migrations_left: match trigger {
                 RebalanceTrigger::Automatic => MIGRATIONS_MAX.saturating_sub(in_progress),
@@ -268,6 +272,19 @@ impl<'a> Planner<'a> {
             + PRICE_PER_GIB * demand.memory_bytes / (1 << 30) as f32;
         let once = self.scaled(effort, source_cores) + frozen_s * demand.cpu[0] / PAYBACK_S;
         once * task.migration_history.recent(self.now_ms).exp2()
+    }
+
+    /// Returns what copying a task's volumes to `target` adds to [`Self::price`].
+    pub(super) fn volume_price(
+        &self,
+        constraints: &Constraints,
+        target: &NodeName,
+        source_cores: f32,
+    ) -> f32 {
+        let bytes = constraints.needs.volumes.bytes_to(target);
+        let Some(source) = constraints.needs.source_node.as_ref().filter(|_| bytes > 0) else { return 0.0 };
+        let time = transfer_time(bytes, self.rates.between(source, target));
+        self.scaled(PRICE_PER_COPYING_S * time.as_secs_f32(), source_cores)
     }
 
     /// Returns the estimated cost of the cheapest possible migration from a node with this many cores. A node

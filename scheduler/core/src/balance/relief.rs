@@ -141,8 +141,10 @@ fn gainful_pairs<'a, 'c>(
         let Some(load) = planner.snapshot.load(&target.name).filter(|load| accepts_load(load, source)) else {
             continue;
         };
-        let gains =
-            candidates.iter().map(|one| (one.relief - load.added_cost(&one.demand, source), one, target));
+        let gains = candidates.iter().map(|one| {
+            let price = planner.volume_price(&one.constraints, &target.name, source.cores);
+            (one.relief - load.added_cost(&one.demand, source) - price, one, target)
+        });
         pairs.extend(gains.filter(|(gain, ..)| *gain > 0.0));
     }
     // Below the knee all targets yield the same gain. Prefer the emptiest, in case the task's demand is
@@ -246,6 +248,7 @@ pub(super) fn explain_no_relief(
         return format!("no other node with recent metrics can run it: {}", ranking.tally());
     };
     let (fit, target) = (|node| constraints.fit(&planner.snapshot, node).above_load(), &best.name);
+    let price = price + planner.volume_price(constraints, target, load.cores);
     if !accepts_load(&best_load, &load) {
         format!("the best target node, {target}, is also saturated")
     } else if relief - added <= price {

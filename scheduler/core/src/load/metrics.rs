@@ -137,7 +137,10 @@ impl Metrics {
                 demand.memory_bytes = demand.memory_bytes.min(memory_limit(state, task).unwrap_or(f32::MAX));
             }
             node.demand.add(&demand, 1.0);
-            Some((task.id.clone(), TaskLoad { demand, span_ms: history.span_ms }))
+            Some((
+                task.id.clone(),
+                TaskLoad { demand, span_ms: history.span_ms, volume_bytes: history.last.volume_bytes },
+            ))
         };
         let mut tasks = Vec::with_capacity(self.tasks.len());
         tasks.extend(state.tasks().values().filter(|task| is_running(task)).filter_map(task_load));

@@ -4,20 +4,21 @@
 //! given the time that those after it don't need, and is then frozen or switched to post-copy.
 
 use super::ClusterSnapshot;
+use super::transfer::{LinkRates, finished, transfer_time};
 use crate::state::State;
+use dray_model::Task;
 use dray_model::spec::{MigrationMode, MigrationOverrides, MigrationPolicy, OnTimeout};
-use dray_model::{Migration, MigrationPhase, Task};
 use std::cmp::Reverse;
 use std::time::Duration;
 
-/// The assumed transfer rate until a large migration has measured it, in bytes per second: 1 Gbit/s.
-const DEFAULT_RATE: u64 = 110_000_000;
-/// The size from which a migration's duration says something about the rate.
-const MEASURABLE_BYTES: u64 = 64 << 20;
 /// What a migration takes of the drain's time besides its transfer, with several at once.
 const OVERHEAD: Duration = Duration::from_millis(500);
 /// A task that takes longer to transfer gets the network for itself, or none of the large ones might finish.
 const SHARED_TRANSFER_MAX: Duration = Duration::from_secs(2);
+/// A task that takes longer to transfer lets the small ones pass.
+const BLOCKING_TRANSFER_MAX: Duration = Duration::from_secs(10);
+/// The longest valid `timeout`.
+const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 const TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 /// One task's place in a drain.
@@ -37,11 +38,15 @@ impl TimeSlot<'_> {
     pub(crate) fn is_large(&self) -> bool {
         self.transfer > SHARED_TRANSFER_MAX
     }
+
+    pub(crate) fn is_in_background(&self) -> bool {
+        self.task.migration.is_some() && self.transfer > BLOCKING_TRANSFER_MAX
+    }
 }
 
 /// Returns the slots of a drain without a deadline.
 pub(super) fn unlimited<'a>(snapshot: &ClusterSnapshot<'a>, tasks: Vec<&'a Task>) -> Vec<TimeSlot<'a>> {
-    let (state, rate) = (snapshot.state(), rate(snapshot.state()));
+    let (state, rate) = (snapshot.state(), LinkRates::of(snapshot.state()).typical());
     let slot = |task| TimeSlot {
         task,
         transfer: transfer(
@@ -105,7 +110,8 @@ pub(super) fn schedule<'a>(
 
 /// Returns the overrides with which pre-copy ends after `timeout`. A long freeze is better than the machine's end.
 fn within(policy: &MigrationPolicy, timeout: Duration) -> MigrationOverrides {
-    let timeout = Duration::from_secs(timeout.max(TIMEOUT_MIN).as_secs()).min(policy.timeout);
+    let timeout =
+        Duration::from_secs(timeout.max(TIMEOUT_MIN).as_secs()).min(policy.timeout.unwrap_or(TIMEOUT_MAX));
     MigrationOverrides {
         timeout: Some(timeout),
         downtime_budget: Some(policy.downtime_budget.min(timeout / 2)),
@@ -118,32 +124,17 @@ fn allows_postcopy(policy: &MigrationPolicy) -> bool {
     policy.mode == MigrationMode::PostCopy || policy.on_timeout == OnTimeout::PostCopy
 }
 
-/// The size of a task's files and volumes is known only from its last migration.
+/// The size of a task's other files is known only from its last migration.
 #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
 fn transfer(snapshot: &ClusterSnapshot<'_>, task: &Task, rate: u64) -> Duration {
-    let last = finished(snapshot.state()).find(|migration| migration.task == task.id);
-    let bytes = (snapshot.demand(task).memory_bytes as u64)
-        .saturating_add(last.map_or(0, |last| last.stats.bytes.files));
-    Duration::from_millis(bytes / (rate / 1000).max(1))
-}
-
-/// The median rate of the last large migrations that had no bandwidth limit, in bytes per second.
-fn rate(state: &State) -> u64 {
-    let rate = |migration: &Migration| {
-        let bytes = migration.stats.bytes.memory.saturating_add(migration.stats.bytes.files);
-        let at = |phase| {
-            migration.history.iter().find(|entered| entered.phase == phase).map(|entered| entered.at_ms)
-        };
-        let took_ms = at(MigrationPhase::Committed)?.checked_sub(at(MigrationPhase::Reserved)?)?;
-        (bytes >= MEASURABLE_BYTES && migration.params.bandwidth_bytes_per_s.is_none())
-            .then(|| (bytes / took_ms.max(1)).saturating_mul(1000))
+    let state = snapshot.state();
+    let volumes = snapshot.volumes(task);
+    let volume_bytes = match task.migration.and_then(|id| state.migration(id)) {
+        Some(migration) => volumes.bytes_to(&migration.target),
+        None => volumes.least_bytes(state),
     };
-    let mut rates: Vec<u64> = finished(state).filter_map(rate).take(9).collect();
-    rates.sort_unstable();
-    rates.get(rates.len() / 2).copied().unwrap_or(DEFAULT_RATE)
-}
+    let last = finished(state).find(|migration| migration.task == task.id);
+    let file_bytes = last.map_or(0, |last| last.stats.bytes.files).saturating_sub(volumes.used_bytes());
 
-/// Returns the successful migrations, newest first.
-fn finished(state: &State) -> impl Iterator<Item = &Migration> {
-    state.migrations().values().rev().filter(|migration| migration.phase == MigrationPhase::Cleaned)
+    transfer_time((snapshot.demand(task).memory_bytes as u64).saturating_add(volume_bytes + file_bytes), rate)
 }

@@ -120,6 +120,7 @@ pub(crate) fn migration_constraints<'a>(
     };
     restore.source.cpu_features.limit_to(template.cpu_baseline);
     let mut needs = TaskRequirements::to_migrate(state, task, template, restore);
+    needs.volumes = snapshot.volumes(task);
 
     // A task may go ahead to a node that only its next revision selects.
     let next = &state.require_workload(&id.workload)?.spec.template.node_selector;

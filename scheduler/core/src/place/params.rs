@@ -25,7 +25,8 @@ pub(super) fn migration_params(
         downtime_budget_ms: millis(policy.downtime_budget),
         max_downtime_ms: policy.max_downtime.map(millis),
         allow_file_renumbering: policy.allow_file_renumbering,
-        timeout_ms: millis(policy.timeout),
+        timeout_ms: millis(policy.timeout.unwrap_or(MigrationPolicy::STALL_TIMEOUT)),
+        is_stall_timeout: policy.timeout.is_none(),
         on_timeout: policy.on_timeout,
         bandwidth_bytes_per_s: policy.bandwidth.map(|bytes| bytes.0),
         engine: policy.engine,
@@ -45,7 +46,13 @@ pub(crate) fn checkpoint_params(policy: &MigrationPolicy, node: &Capabilities) -
         OnTimeout::Cancel => OnTimeout::Cancel,
         OnTimeout::Force | OnTimeout::PostCopy => OnTimeout::Force,
     };
-    migration_params(&MigrationPolicy { mode, on_timeout, max_downtime: None, ..policy.clone() }, node, node)
+    // A checkpoint reports no progress.
+    let timeout = policy.timeout.or(Some(MigrationPolicy::STALL_TIMEOUT));
+    migration_params(
+        &MigrationPolicy { mode, timeout, on_timeout, max_downtime: None, ..policy.clone() },
+        node,
+        node,
+    )
 }
 
 fn millis(duration: Duration) -> u64 {

@@ -26,6 +26,8 @@ struct Score<'a> {
     is_unawaited: bool,
     /// The resource contention that the task would add to the node, in hundredths of a CPU core.
     added_cost: u64,
+    /// How much of the task's volumes would have to be sent.
+    volume_gib: u64,
     /// Whether the task would bring an empty node into use while the balancer is in `consolidate` mode
     /// (packing tasks onto few nodes).
     activates_node: bool,
@@ -33,6 +35,8 @@ struct Score<'a> {
     siblings: u64,
     /// Whether the leader is currently missing the node's heartbeats.
     is_silent: bool,
+    /// Whether the node has no replica or base of the task's volumes, however small they are.
+    lacks_volumes: bool,
     /// The node's free amount of the counted resources (like Kubernetes' extended resources) that the task
     /// needs. These are bin-packed, so that whole nodes stay free for large tasks.
     counted_free: u64,
@@ -121,10 +125,12 @@ fn score<'a>(
             .is_some_and(|open| open.pending.contains(&node.name)),
         is_unawaited: !constraints.is_awaited(snapshot, &node.name),
         added_cost: loads.map_or(0, |(before, after)| millis(cost(&after) - cost(before)) / 10),
+        volume_gib: needs.volumes.bytes_to(&node.name) >> 30,
         activates_node: snapshot.state().balancer().mode == BalancerMode::Consolidate
             && !snapshot.is_in_use(&node.name),
         siblings: fit.siblings,
         is_silent: snapshot.is_silent(&node.name),
+        lacks_volumes: !needs.volumes.has_copy_on(&node.name),
         counted_free: counted
             .fold(0, |sum, (name, _)| snapshot.free_count(node, name, Horizon::Now).saturating_add(sum)),
         load_permille: loads.map_or(0, |(_, after)| after.utilization_permille()).max(reserved),

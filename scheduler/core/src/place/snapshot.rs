@@ -4,6 +4,7 @@
 //! A migrating task reserves capacity on both source and target, because the migration may be aborted. Its
 //! load counts only on the target.
 
+use super::VolumeTransfer;
 use crate::load::{ClusterLoad, Demand, NodeLoad};
 use crate::state::{NodeAllocation, Reservation, ResourceClaim, State, disk};
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
@@ -140,12 +141,8 @@ impl<'a> ClusterSnapshot<'a> {
 
     /// Applies a planned migration of `task` to this projection of the cluster.
     pub(crate) fn migrate(&mut self, task: &Task, target: &NodeName) {
-        let mut claim = self.state.claim(task);
-        let new = self
-            .state
-            .carried_volumes(&task.id)
-            .filter(|volume| volume.reserving_nodes().all(|node| node != target));
-        claim.amounts.disk_bytes = new.map(|volume| volume.reserved_bytes).sum();
+        let amounts = self.state.needs(&task.id).minus(disk(self.volumes(task).reserved_bytes_on(target)));
+        let claim = ResourceClaim { amounts, ..self.state.claim(task) };
         self.add(target, claim, &self.demand(task));
         self.remove(task);
     }
@@ -190,6 +187,14 @@ impl<'a> ClusterSnapshot<'a> {
     pub(crate) fn demand(&self, task: &Task) -> Demand {
         let guess = || Demand::steady(Reservation::of_requests(self.state.claim(task).amounts).weight);
         self.loads.task(&task.id).map_or_else(guess, |measured| measured.demand)
+    }
+
+    pub(crate) fn volumes(&self, task: &Task) -> VolumeTransfer {
+        VolumeTransfer::of(
+            self.state,
+            &task.id,
+            self.loads.task(&task.id).map_or(0, |measured| measured.volume_bytes),
+        )
     }
 
     /// Returns the nodes that tasks are about to leave.

@@ -1,8 +1,8 @@
 //! Handles migrations that time out or whose source node is lost.
 
-use super::Plan;
+use super::{Plan, PlannerConfig};
 use crate::command::Op;
-use crate::migration_group::{self, may_be_forced};
+use crate::migration_group::{self, may_be_extended, may_be_forced};
 use crate::state::State;
 use dray_model::{Liveness, Migration, MigrationPhase};
 use std::time::Duration;
@@ -10,15 +10,23 @@ use std::time::Duration;
 /// How long a migration's target node has, after the source node is lost, to report that it received all
 /// data.
 const SOURCE_LOST_MAX_MS: u64 = 20_000;
+/// How often a migration's progress is written to the Raft log.
+const EXTENSION_INTERVAL_MS: u64 = 60_000;
+/// Later pre-copy rounds are no progress: the task changes its data about as fast as it is sent.
+const PROGRESSING_ROUNDS_MAX: u32 = 8;
 
 /// Forces completion of, or aborts, each migration that is past its deadline, and aborts those whose source
 /// node is lost. Migrations that are already committed or aborted have no deadline, because it is settled
 /// which node owns their task.
-pub(super) fn plan_timeouts(state: &State, now_ms: u64, plan: &mut Plan) {
+pub(super) fn plan_timeouts(state: &State, now_ms: u64, config: &PlannerConfig, plan: &mut Plan) {
     for members in migration_group::undecided(state) {
         if let Some(orphaned) = members.iter().find(|m| is_source_lost_too_long(state, m, now_ms)) {
             let op = Op::AbortMigration { id: orphaned.id, failure: failure_message(state, orphaned) };
             plan.push(op, "the source node has been lost for too long");
+            continue;
+        }
+        if let Some(op) = members.iter().find_map(|member| extension(state, member, now_ms, config)) {
+            plan.push(op, "the migration is making progress");
             continue;
         }
         let late = members.iter().find(|m| m.deadline_ms.is_some_and(|deadline_ms| deadline_ms <= now_ms));
@@ -31,6 +39,16 @@ pub(super) fn plan_timeouts(state: &State, now_ms: u64, plan: &mut Plan) {
             plan.push(Op::AbortMigration { id: late.id, failure }, "deadline exceeded");
         }
     }
+}
+
+fn extension(state: &State, migration: &Migration, now_ms: u64, config: &PlannerConfig) -> Option<Op> {
+    let status = config.transfers.get(&migration.id)?;
+    let progress_bytes = status.sent.total().saturating_add(status.compared_bytes);
+    let has_progressed = status.round <= PROGRESSING_ROUNDS_MAX && progress_bytes > migration.progress_bytes;
+    let extended_ms = migration.deadline_ms?.saturating_sub(migration.params.timeout_ms);
+
+    (has_progressed && now_ms >= extended_ms + EXTENSION_INTERVAL_MS && may_be_extended(state, migration))
+        .then_some(Op::ExtendMigration { id: migration.id, progress_bytes })
 }
 
 /// Whether a migration's source has been lost for too long. The source may have sent all data without
@@ -59,6 +77,10 @@ fn failure_message(state: &State, late: &Migration) -> String {
         MigrationPhase::Frozen | MigrationPhase::Restored => {
             format!("timed out: not committed within {frozen} of the freeze (phase {phase:?})")
         }
+        MigrationPhase::PreCopy if params.is_stall_timeout => format!(
+            "timed out: pre-copy made no progress for {timeout}; check the disks of {source} and {target}, or try a larger \
+             downtimeBudget, onTimeout: force, or a time of lower load"
+        ),
         MigrationPhase::PreCopy => format!(
             "timed out: pre-copy did not converge within {timeout}, and {source} did not report the remaining data; try a longer \
             timeout, a larger downtimeBudget, onTimeout: force, or a time of lower load"

@@ -50,6 +50,9 @@ pub(super) fn plan_drains<'a>(
         };
         let (mut here, slots) =
             (outgoing_migrations(state, &node.name), time_slots(snapshot, &node.name, now_ms));
+        if node.drain_deadline.is_none() && slots.iter().any(TimeSlot::is_in_background) {
+            here = here.saturating_sub(1);
+        }
         let mut sends_large = slots.iter().any(|slot| slot.is_large() && slot.task.migration.is_some());
         for slot in slots {
             if node.drain_deadline.is_none() && (here >= limit || in_progress >= config.drain_migrations_max)

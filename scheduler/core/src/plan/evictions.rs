@@ -1,8 +1,10 @@
 //! Moves tasks off nodes that can't serve them, whatever the balancer's mode.
 
+use std::cmp::Reverse;
+
 use dray_model::node_probe::NodeProbe;
 use dray_model::spec::{MigrationFallback, NodeLossPolicy};
-use dray_model::{DesiredState, Node, Task, TaskPhase};
+use dray_model::{DesiredState, Node, NodeName, Task, TaskPhase, Volume};
 
 use super::Plan;
 use crate::checkpoints;
@@ -13,12 +15,15 @@ use crate::place::room::{DISPLACED_MAX, automatic_target, relieving};
 use crate::place::{
     ClusterSnapshot, Horizon, Ranking, TaskRequirements, check_capacity, is_crashing, stop_and_move, to_drain,
 };
+use crate::state::State;
 
 /// How long a probe must fail before tasks leave. Other nodes may be about to report the same.
 const FAULT_DELAY_MS: u64 = 10_000;
 /// How long it must fail before a task that hasn't migrated is restarted, unless its lease is longer.
 const RESTART_DELAY_MS: u64 = 60_000;
 const EVICTIONS_PER_NODE_MAX: usize = 2;
+/// Smaller volumes don't relieve a disk.
+const RELIEVING_BYTES_MIN: u64 = 256 << 20;
 
 /// Tasks of which one or more should leave their node.
 struct Eviction<'a> {
@@ -34,7 +39,9 @@ pub(super) fn plan_evictions<'a>(
     plan: &mut Plan,
 ) {
     for node in snapshot.state().nodes().values().filter(|node| node.is_responsive() && !node.draining) {
-        if let Some(eviction) = suffering(snapshot, node).or_else(|| overcommitting(snapshot, node))
+        if let Some(eviction) = suffering(snapshot, node)
+            .or_else(|| overcommitting(snapshot, node))
+            .or_else(|| filling_disk(snapshot, node))
             && super::drain::outgoing_migrations(snapshot.state(), &node.name) < EVICTIONS_PER_NODE_MAX
         {
             evict_one(snapshot, budgets, eviction, plan);
@@ -164,4 +171,34 @@ fn overcommitting<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<Evi
         reason: format!("capacity: {} is overcommitted", node.name),
         fault_since_ms: None,
     })
+}
+
+/// Returns the tasks with the largest volumes on a node under disk pressure, unless space is about to be freed.
+fn filling_disk<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<Eviction<'a>> {
+    let state = snapshot.state();
+    if !node.disk_pressure || is_freeing_disk(state, &node.name) {
+        return None;
+    }
+
+    let mut tasks = to_drain(state, &node.name);
+    tasks.retain(|task| snapshot.volumes(task).used_bytes() >= RELIEVING_BYTES_MIN);
+    tasks.sort_by_cached_key(|task| Reverse(snapshot.volumes(task).used_bytes()));
+    Some(Eviction {
+        tasks,
+        reason: format!("capacity: the disk of {} is nearly full", node.name),
+        fault_since_ms: None,
+    })
+}
+
+fn is_freeing_disk(state: &State, node: &NodeName) -> bool {
+    let is_about_to_go = |volume: &Volume| {
+        volume.base_on(node).is_some()
+            || volume.retired_replica.as_ref().is_some_and(|retired| retired.node == *node)
+    };
+    state.volumes().discarded_on(node).next().is_some()
+        || state.volumes().records().values().any(is_about_to_go)
+        || state
+            .migrations()
+            .values()
+            .any(|migration| migration.source == *node && !migration.phase.is_final())
 }

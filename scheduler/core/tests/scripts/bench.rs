@@ -10,7 +10,7 @@ use dray_model::assignment::{
 };
 use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats};
 use dray_model::ids::NodeName;
-use dray_model::migration::{DirtyTracking, MigrationStats, Milestone, Side};
+use dray_model::migration::{DirtyTracking, MigrationStats, Milestone, Side, TransferStatus};
 use dray_model::namespace::{NamespaceSpec, Quota};
 use dray_model::node::{Capabilities, NodeInfo};
 use dray_model::object::{ObjectDefinition, ObjectSpec};
@@ -120,7 +120,7 @@ impl Bench {
     /// run NODE...                        each node reports that it carried out its assignment
     /// plan, step, settle                 prints the plan; applies one plan; applies plans until done
     /// tasks, migrations, checkpoints, volumes, revisions NAME, assigned NODE, events OBJECT   print state
-    /// wait SECONDS, moves-per-link N, silent NODE...
+    /// wait SECONDS, moves-per-link N, silent NODE..., progress MIGRATION ROUND BYTES
     /// ```
     pub(crate) fn run(&mut self, command: &str) -> Vec<String> {
         let args = ScriptArgs::parse(command);
@@ -154,6 +154,7 @@ impl Bench {
                 self.config.migrations_per_link = Some(args.at(1).parse().unwrap());
                 vec![]
             }
+            "progress" => self.progress(&args),
             "silent" => {
                 self.config.silent = args.positional[1..].iter().map(|node| name(node)).collect();
                 vec![]
@@ -169,6 +170,16 @@ impl Bench {
                 show::result(&self.apply(args.key("id"), op))
             }
         }
+    }
+
+    fn progress(&mut self, args: &ScriptArgs<'_>) -> Vec<String> {
+        let status = TransferStatus {
+            round: args.at(2).parse().unwrap(),
+            compared_bytes: args.at(3).parse().unwrap(),
+            ..TransferStatus::default()
+        };
+        self.config.transfers.insert(args.at(1).parse().unwrap(), status);
+        Vec::new()
     }
 
     fn apply(&mut self, id: Option<&str>, op: Op) -> Result<Reply, Refusal> {
@@ -665,7 +676,7 @@ fn spec(args: &ScriptArgs<'_>) -> WorkloadSpec {
         },
         "allowFrom": args.key("allow").map(|names| names.split(',').collect::<Vec<_>>()),
         "migration": {
-            "mode": args.key("mode").unwrap_or("auto"), "timeout": "1m",
+            "mode": args.key("mode").unwrap_or("auto"), "timeout": args.key("no-timeout").is_none().then_some("1m"),
             "onTimeout": args.key("timely").unwrap_or("cancel"), "fallback": args.key("fallback").unwrap_or("none"),
         },
         "lease": Some(args.key("lease").unwrap_or("0s")).filter(|lease| *lease != "unsaid"),

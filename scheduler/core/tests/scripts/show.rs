@@ -90,6 +90,7 @@ pub(crate) fn op(op: &Op) -> String {
             format!("migrate {} to {target}", tasks.join(","))
         }
         Op::ReserveMigration { id, .. } => format!("reserve {id}"),
+        Op::ExtendMigration { id, .. } => format!("extend {id}"),
         Op::ForceMigration { id } => format!("force {id}"),
         Op::AbortMigration { id, failure } => format!("abort {id}: {failure}"),
         Op::CreateCheckpoint(CheckpointRequest { task, base: None, .. }) => format!("checkpoint {task}"),

@@ -4,6 +4,8 @@
 //! The campaigns are ignored by default. `DRAY_CAMPAIGN_MIGRATIONS` overrides the number of migrations per
 //! campaign.
 
+mod copies;
+
 use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
@@ -181,9 +183,19 @@ fn campaign(name: &str, program: &str, (writers, migrations): (u32, usize), veri
 
 /// Starts a Python script with a volume at `/data`, and waits for its self-check to pass.
 fn start(cluster: &Cluster, program: &str, migration: serde_json::Value) -> Result<()> {
+    let volumes = json!([{ "name": "data", "mountPath": "/data", "size": "4Gi" }]);
+    start_with(cluster, program, migration, volumes)
+}
+
+fn start_with(
+    cluster: &Cluster,
+    program: &str,
+    migration: serde_json::Value,
+    volumes: serde_json::Value,
+) -> Result<()> {
     let container = json!({
         "name": "main", "image": "python:3.11", "command": ["python3", "-u", "-c", program],
-        "volumes": [{ "name": "data", "mountPath": "/data", "size": "4Gi" }],
+        "volumes": volumes,
     });
     let template =
         json!({ "terminationGracePeriod": "0s", "restart": { "mode": "never" }, "containers": [container] });

@@ -226,6 +226,7 @@ impl<'a> Adoption<'a> {
             history: vec![PhaseTime { phase, at_ms: self.new.clock_ms }],
             stats: MigrationStats::default(),
             deadline_ms: None,
+            progress_bytes: 0,
         });
     }
 }

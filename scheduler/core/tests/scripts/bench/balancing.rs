@@ -125,6 +125,7 @@ fn usage(args: &ScriptArgs<'_>) -> TaskUsage {
         is_at_limit: args.key("limited").is_some(),
         working_set_bytes: bytes,
         unreclaimable_bytes: bytes,
+        volume_bytes: args.key("volumes").map_or(0, |text| text.parse::<MemoryBytes>().unwrap().0),
         ..TaskUsage::default()
     }
 }

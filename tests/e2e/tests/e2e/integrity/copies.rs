@@ -1,0 +1,154 @@
+//! A migration sends only what the target's replica or base lacks.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
+use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::view::Migration;
+use dray_e2e::wait;
+use serde_json::json;
+
+use super::{TASK, WAIT_TIMEOUT, checked_log, source_and_target, start_with, wait_for_self_checks};
+use crate::TWO_NODES;
+
+/// The size of the files of `ledger.py`.
+const DATA_BYTES: u64 = 64 << 20;
+const SLOW: &str = "PAUSE, CHECK_EVERY = 0.1, 3";
+const SATURATING: &str = "PAUSE, CHECK_EVERY = 0, 300";
+
+#[test]
+fn replica_is_neither_sent_nor_read_again() -> Result<()> {
+    with_cluster("to-replica", TWO_NODES, |cluster| {
+        start(cluster, SLOW, 2)?;
+        wait_for_snapshot(cluster)?;
+        wait_for_snapshot(cluster)?;
+        let read_before = read_bytes(cluster)?;
+
+        // The second failure comes after the target has mounted its copy.
+        for point in [FaultPoint::SourceConverged, FaultPoint::TargetRestored] {
+            let (source, target) = source_and_target(cluster)?;
+            let fault = cluster.failpoint(
+                if point.is_on_source() { &source } else { &target },
+                point,
+                FaultAction::Fail,
+            )?;
+            ensure!(migrate(cluster, "state")?.phase == "aborted");
+            drop(fault);
+
+            expect_sent(&migrate(cluster, "state")?, DATA_BYTES / 8)?;
+            wait_for_snapshot(cluster)?;
+        }
+        let read = read_bytes(cluster)? - read_before;
+        ensure!(read < DATA_BYTES, "the agents have read {read} bytes");
+
+        expect_sent(&migrate(cluster, "contents")?, DATA_BYTES / 8)?;
+        wait_for_self_checks(cluster, 1)?;
+        cluster.audit()
+    })
+}
+
+#[test]
+fn interrupted_copy_resumes_and_the_way_back_is_cheap() -> Result<()> {
+    with_cluster("to-base", TWO_NODES, |cluster| {
+        start(cluster, SLOW, 1)?;
+        let (source, target) = source_and_target(cluster)?;
+
+        let name = cluster.migrate_with(TASK, &target, &["--bandwidth", "30Mi"])?;
+        let pause = cluster.failpoint(&source, FaultPoint::SourceConverged, FaultAction::Pause)?;
+        wait::until_ok("most of the volumes to arrive", WAIT_TIMEOUT, || {
+            let usage = cluster.sh(
+                &target,
+                &format!("du -sB1 {}/volumes | cut -f1", cluster.data_dir(&target)?.display()),
+            )?;
+            ensure!(usage.trim().parse::<u64>()? > DATA_BYTES * 3 / 4);
+            Ok(())
+        })?;
+        cluster.restart(&target)?;
+        drop(pause);
+        ensure!(cluster.wait_for_migration(&name)?.phase == "aborted");
+
+        cluster.ctl(&["drain", &source])?;
+        let name = cluster.migrations()?.pop().context("no migration")?.name;
+        expect_sent(&cluster.wait_for_migration(&name)?, DATA_BYTES / 2)?;
+
+        cluster.restart(&source)?;
+        cluster.ctl(&["uncordon", &source])?;
+        expect_sent(&migrate(cluster, "contents")?, DATA_BYTES / 8)?;
+        wait_for_self_checks(cluster, 1)?;
+        cluster.audit()
+    })
+}
+
+#[test]
+#[ignore = "takes about half an hour"]
+fn campaign_replicated_volumes_with_aborts() -> Result<()> {
+    with_cluster("replica-aborts", TWO_NODES, |cluster| {
+        start(cluster, SATURATING, 2)?;
+        wait_for_snapshot(cluster)?;
+
+        let random = RandomState::new();
+        let migrations = dray_e2e::migration_count(500)?;
+        let mut aborted = 0;
+        for number in 0..migrations {
+            let name =
+                cluster.migrate_with(TASK, &source_and_target(cluster)?.1, &["--verify", "contents"])?;
+            let mut is_canceled = false;
+            if let delay_ms @ ..2000 = random.hash_one(number) % 6000 {
+                std::thread::sleep(Duration::from_millis(delay_ms));
+                is_canceled = cluster.ctl(&["cancel", &name]).is_ok();
+            }
+
+            let ended = cluster.wait_for_migration(&name)?;
+            ensure!(is_canceled || ended.phase == "cleaned", "{ended:?}");
+            aborted += usize::from(is_canceled);
+            snapshot_time(cluster)?;
+            checked_log(cluster)?;
+        }
+
+        println!("{migrations} migrations, {aborted} aborted");
+        wait_for_self_checks(cluster, 1)
+    })
+}
+
+fn start(cluster: &Cluster, settings: &str, replicas: u32) -> Result<()> {
+    let volume = |name| json!({ "name": name, "mountPath": format!("/{name}"), "size": "128Mi", "replicas": replicas, "replicationInterval": "5s" });
+    let program = format!("{settings}\n{}", include_str!("ledger.py"));
+    start_with(cluster, &program, json!({}), json!([volume("data"), volume("wal")]))
+}
+
+fn migrate(cluster: &Cluster, verify: &str) -> Result<Migration> {
+    let (_, target) = source_and_target(cluster)?;
+    cluster.wait_for_migration(&cluster.migrate_with(TASK, &target, &["--verify", verify])?)
+}
+
+fn expect_sent(migration: &Migration, bytes_max: u64) -> Result<()> {
+    ensure!(migration.phase == "cleaned" && migration.sent.files < bytes_max, "{migration:?}");
+    Ok(())
+}
+
+fn snapshot_time(cluster: &Cluster) -> Result<String> {
+    cluster.volumes()?.pop().and_then(|volume| volume.copy?.at).context("the volume has no complete replica")
+}
+
+fn wait_for_snapshot(cluster: &Cluster) -> Result<()> {
+    let before = snapshot_time(cluster).ok();
+    wait::until_ok("a new snapshot", WAIT_TIMEOUT, || {
+        ensure!(Some(snapshot_time(cluster)?) != before);
+        Ok(())
+    })
+}
+
+/// Returns how much both agents have read from disks.
+fn read_bytes(cluster: &Cluster) -> Result<u64> {
+    let of = |node: &String| {
+        let counters = std::fs::read_to_string(format!("/proc/{}/io", cluster.pid(node)?))?;
+        Ok(counters
+            .lines()
+            .find_map(|line| line.strip_prefix("read_bytes: "))
+            .context("no I/O accounting")?
+            .parse::<u64>()?)
+    };
+    cluster.node_names().iter().map(of).sum()
+}
