@@ -15,8 +15,10 @@ use std::fmt::Display;
 use std::io::{self, BufWriter, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -85,7 +87,16 @@ pub(crate) fn stream_from_thread<T: Send + 'static>(
 /// Returns a writer that splits its input into chunks, wraps each with `message` and sends it to the channel
 /// `to`. Blocks while the channel is full.
 pub(crate) fn chunk_writer<M>(to: &mpsc::Sender<M>, message: fn(Bytes) -> M) -> impl Write {
-    BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter { to, message })
+    cancelable_chunk_writer(to, message, CancellationToken::new())
+}
+
+/// A [`chunk_writer`] that fails once `cancel` fires, even if nobody reads.
+pub(crate) fn cancelable_chunk_writer<M>(
+    to: &mpsc::Sender<M>,
+    message: fn(Bytes) -> M,
+    cancel: CancellationToken,
+) -> impl Write {
+    BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter { to, message, cancel })
 }
 
 /// Returns a reader of the chunks that `next` waits for. It has no end.
@@ -110,15 +121,17 @@ impl<F: FnMut() -> Result<Bytes>> Read for ChunkReader<F> {
 struct ChunkWriter<'a, M> {
     to: &'a mpsc::Sender<M>,
     message: fn(Bytes) -> M,
+    cancel: CancellationToken,
 }
 
 impl<M> Write for ChunkWriter<'_, M> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let part = &bytes[..bytes.len().min(CHUNK_BYTES)];
         let message = (self.message)(Bytes::copy_from_slice(part));
-        self.to
-            .blocking_send(message)
-            .map_err(|_| io::Error::other("connection closed while sending data"))?;
+        Handle::current()
+            .block_on(self.cancel.run_until_cancelled(self.to.send(message)))
+            .and_then(Result::ok)
+            .ok_or_else(|| io::Error::other("connection closed while sending data"))?;
         Ok(part.len())
     }
 

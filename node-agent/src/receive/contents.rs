@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 pub(super) fn verify(
     machine: &Machine,
     id: &InstanceId,
-    files: &mut BTreeMap<Archive, ArchiveDestination>,
+    files: &BTreeMap<Archive, ArchiveDestination>,
     expected: &TreeChecksums,
 ) -> Result<()> {
     for member in list_containers(machine, id)? {
@@ -33,11 +33,10 @@ pub(super) fn verify(
 
     for (name, source) in expected {
         let archive: Archive = name.parse()?;
-        let target = match files.get_mut(&archive) {
+        let target = match files.get(&archive) {
             Some(ArchiveDestination::Tree(tree)) => tree.checksums(&archive.label()),
             Some(ArchiveDestination::Blocks(replica)) => {
-                replica.prepare_verification()?;
-                Checksums::of_image(&archive.label(), replica.path())
+                Checksums::of_image(&archive.label(), replica.path(), &replica.prepare_verification())
             }
             // With no checksums, every entry is reported as missing.
             None => Ok(Checksums::default()),

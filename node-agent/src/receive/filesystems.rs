@@ -239,7 +239,7 @@ impl IncomingFilesystems {
         let mut replicas = Vec::new();
         if self.permits.is_empty() {
             for name in volumes.keys() {
-                replicas.push(*self.take_replica(name)?);
+                replicas.push(self.take_replica(name)?);
             }
         }
         LocalReplica::commit(&mut replicas)?;
@@ -252,14 +252,14 @@ impl IncomingFilesystems {
         Ok(())
     }
 
-    pub(super) fn take_replica(&mut self, name: &str) -> Result<Box<LocalReplica>> {
+    pub(super) fn take_replica(&mut self, name: &str) -> Result<LocalReplica> {
         match self.destinations.remove(&Archive::Blocks(name.to_owned())) {
             Some(ArchiveDestination::Blocks(replica)) => Ok(replica),
             Some(ArchiveDestination::Tree(_)) | None => bail!("the task has no volume {name}"),
         }
     }
 
-    pub(super) fn put_replica(&mut self, name: &str, replica: Box<LocalReplica>) {
+    pub(super) fn put_replica(&mut self, name: &str, replica: LocalReplica) {
         self.destinations.insert(Archive::Blocks(name.to_owned()), ArchiveDestination::Blocks(replica));
     }
 
@@ -336,7 +336,7 @@ impl IncomingFilesystems {
         }
 
         self.volumes.insert(assigned.name.clone(), volume);
-        self.put_replica(&assigned.name, Box::new(replica));
+        self.put_replica(&assigned.name, replica);
         Ok(())
     }
 }

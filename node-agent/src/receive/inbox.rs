@@ -237,7 +237,7 @@ impl Inbox {
         let required = (self.incoming.verify == Some(Verification::Contents)).then(TreeChecksums::new);
         if let Some(expected) = self.checksums.or(required) {
             let verify = move |machine: &Machine, id: &_| {
-                contents::verify(machine, id, &mut files.destinations, &expected).map(|()| files)
+                contents::verify(machine, id, &files.destinations, &expected).map(|()| files)
             };
             files = self.target.machine.blocking_for(&self.incoming.id, verify).await?;
             clock.lap("checksums");

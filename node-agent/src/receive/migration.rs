@@ -26,6 +26,7 @@ use agent_core::InstanceEvent;
 use agent_core::versions::{TransferPeer, VersionRange, negotiate};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use dray_model::NodeName;
+use dray_model::assignment::VolumeAction;
 use dray_model::ids::MigrationId;
 use dray_model::migration::{MigrationStep, Side};
 use dray_proto::internal::{MigrateRequest, MigrateResponse, MigrateStart, migrate_response};
@@ -180,6 +181,11 @@ async fn receive_and_restore(
 fn create_filesystems(target: &MigrationTarget, task: &IncomingTask) -> Result<IncomingFilesystems> {
     let machine = &target.machine;
     if let Some(mounts) = mounts_to_take(machine, &task.identity)? {
+        let copies = &target.node.assignment().volumes;
+        ensure!(
+            task.volumes.iter().all(|volume| copies.get(&volume.dir) == Some(&VolumeAction::Base)),
+            "the task's volumes have just got a replica on this node; try again"
+        );
         return IncomingFilesystems::take_over(machine, &task.id, mounts);
     }
 

@@ -45,7 +45,7 @@ pub(crate) enum ArchiveDestination {
     /// A directory tree.
     Tree(Tree),
     /// A volume's disk image, written block by block.
-    Blocks(Box<LocalReplica>),
+    Blocks(LocalReplica),
 }
 
 /// Unpacks one pre-copy round of an archive (a file tree, volume or metadata of an incoming task). `files` is

@@ -6,7 +6,7 @@ use agent_core::identity::SourceMounts;
 use anyhow::{Context as _, Result};
 use container_checkpoint::locks::{HeldLock, LockKind, held_locks};
 use container_runtime::Handover;
-use dray_model::assignment::TaskAssignment;
+use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::ids::InstanceId;
 
 /// Describes a task's mounts, if this node may hand them over.
@@ -14,18 +14,14 @@ pub(super) fn offer(
     machine: &Machine,
     id: &InstanceId,
     task: &TaskAssignment,
+    assignment: &Assignment,
 ) -> Result<Option<SourceMounts>> {
     if !machine.config.hand_over_mounts {
         return Ok(None);
     }
     // The source's copy may become the replica, and so must be a file of its own.
-    if task
-        .template
-        .containers
-        .iter()
-        .flat_map(|container| &container.volumes)
-        .any(|volume| volume.replicas > 1)
-    {
+    let has_replica = task.volumes.iter().any(|volume| assignment.volumes.contains_key(&volume.dir));
+    if has_replica || task.template.replication().is_some() {
         return Ok(None);
     }
     // The restore would break a lease by opening its file.

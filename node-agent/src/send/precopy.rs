@@ -17,6 +17,7 @@ use super::throttle::Throttle;
 use super::transient::TransientBlockers;
 use super::trees::FileSender;
 use crate::clock::micros;
+use crate::instance::lift_io_limits;
 use crate::transfer::OutboxItem;
 use agent_core::InstanceEvent;
 use agent_core::connections::ConnectionScaler;
@@ -214,6 +215,8 @@ impl Precopy {
         if !self.converge.is_precopy() {
             return Ok((0, FileMeasurement::default()));
         }
+        // A snapshot for the replica may have restored them.
+        lift_io_limits(&self.source.machine, &self.id);
         let memory_bytes = self.engine.scan()?;
         Ok((memory_bytes, self.trees.scan()?))
     }

@@ -102,7 +102,7 @@ impl DumpCandidate {
     ) -> Result<DumpCandidate> {
         let id = self.member.instance.clone();
         let task = assignment.tasks.get(&id.task).context("the task is not assigned to this node")?;
-        self.files.identity.mounts = super::handover::offer(machine, &id, task)?;
+        self.files.identity.mounts = super::handover::offer(machine, &id, task, assignment)?;
 
         for (member, container) in InstanceContainer::containers(&id, task) {
             let one = match self.sidecars.iter_mut().find(|one| one.member.number == member.number) {

@@ -73,13 +73,18 @@ impl VolumeSender {
 
     /// Asks a migration's target what it already has, unless that is known.
     pub(super) fn resync(&mut self, stream: &MigrationStream) -> Result<()> {
-        for Volume { source, unsynced, .. } in &mut self.0 {
+        for Volume { source, image, unsynced, .. } in &mut self.0 {
             let Some(name) = unsynced.take() else { continue };
             let link = source.link().map(|link| link.0);
             stream.outbox.put(OutboxItem::Control(Message::Volume(MigrateVolume { name, link })))?;
+
+            // An endless baseline must not count as progress.
+            let mut left_bytes = image.metadata()?.len();
             source.resync(&mut chunk_reader(|| {
                 let chunk = stream.outbox.block_on(stream.baseline())??;
-                stream.outbox.count_compared(compared_bytes(chunk.len()));
+                let bytes = compared_bytes(chunk.len()).min(left_bytes);
+                left_bytes -= bytes;
+                stream.outbox.count_compared(bytes);
                 Ok(chunk)
             }))?;
         }
@@ -177,7 +182,7 @@ impl Volume {
         let (label, started) = (self.archive.label(), Instant::now());
         loop {
             if self.source.is_unchanged()? {
-                let sums = Checksums::of_image(&label, &self.image);
+                let sums = Checksums::of_image(&label, &self.image, &[]);
                 if self.source.is_unchanged()? {
                     return sums.with_context(|| format!("failed to compute checksums of {label}"));
                 }

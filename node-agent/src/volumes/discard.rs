@@ -1,9 +1,10 @@
 //! Deletes the volumes that the cluster has discarded, and reports their deletion to the leader.
 
 use super::VolumeService;
-use crate::handle::publish;
+use crate::handle::{NodeHandle, publish};
 use crate::instance::{discard, local_volume};
 use crate::machine::Machine;
+use dray_model::VolumeDir;
 use dray_model::assignment::{Assignment, VolumeAction};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,12 +35,37 @@ pub(super) async fn run(VolumeService { machine, node, discarded, .. }: &VolumeS
             }
         }
         publish(discarded, gone);
+
+        for dir in assigned.volumes.keys().filter(|dir| is_unused_base(&assigned, dir)) {
+            let node = node.clone();
+            let dir = dir.clone();
+            missed |= machine.blocking(move |machine| mark_incomplete(machine, &node, &dir)).await.is_err();
+        }
         tokio::select! {
             // Cancel-safe: if the timer fires first, the next call still sees the change.
             changed = assignment.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(DISCARD_RETRY_DELAY), if missed => {}
         }
     }
+}
+
+fn is_unused_base(assignment: &Assignment, dir: &VolumeDir) -> bool {
+    assignment.generation > 0
+        && assignment.volumes.get(dir) == Some(&VolumeAction::Base)
+        && !assignment.migrates_into(dir)
+}
+
+/// Keeps a former primary or replica from ever being mounted as it is. Fails while it still is.
+fn mark_incomplete(machine: &Machine, node: &NodeHandle, dir: &VolumeDir) -> anyhow::Result<()> {
+    let local = local_volume(machine, dir);
+    anyhow::ensure!(!local.is_mounted(), "the volume is still mounted");
+    if local.exists() {
+        let mut base = local.open_replica(machine, 0)?;
+        if is_unused_base(&node.assignment(), dir) {
+            base.forget_snapshot()?;
+        }
+    }
+    Ok(())
 }
 
 /// A restored cluster state has no bases. Nobody would find those without a complete image.

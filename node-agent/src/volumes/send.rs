@@ -11,7 +11,7 @@ use super::snapshot::{SnapshotInput, Snapshotter};
 use super::{VolumeService, is_volume_in_transfer, snapshot_input};
 use crate::instance::{local_volume, volume_dir};
 use crate::machine::Machine;
-use crate::rpc::{self, chunk_writer};
+use crate::rpc;
 use anyhow::{Context as _, Result, bail};
 use dray_model::assignment::{Assignment, ReplicationOutcome, VolumeAction};
 use dray_model::{MigrationPhase, NodeName, VolumeDir};
@@ -282,7 +282,8 @@ impl Replicator {
         to: &mpsc::Sender<ReplicateVolumeRequest>,
         responses: &mut Streaming<ReplicateVolumeResponse>,
     ) -> Result<()> {
-        let mut out = chunk_writer(to, |chunk| request(Message::Chunk(chunk)));
+        let mut out =
+            rpc::cancelable_chunk_writer(to, |chunk| request(Message::Chunk(chunk)), self.cancel.clone());
         loop {
             let started = Instant::now();
             let sent = snapshotter.send(&mut out, &|| !self.cancel.is_cancelled());

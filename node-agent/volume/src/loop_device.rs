@@ -18,7 +18,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::fs::{CWD, FileType, FlockOperation, Mode, flock, makedev, minor, mknodat};
+use rustix::fs::{CWD, FileType, FlockOperation, Mode, flock, major, makedev, minor, mknodat};
 use rustix::io::Errno;
 use thiserror::Error;
 
@@ -213,6 +213,13 @@ impl LoopDevice {
     pub(crate) fn refresh_capacity(&self) -> Result<(), VolumeIoError> {
         sys::set_loop_capacity(&self.file).map_err(failed("update the capacity of", &self.path))
     }
+}
+
+/// Returns a number that changes whenever a device is attached or detached.
+pub(crate) fn attachment(device: u64) -> Result<u64, VolumeIoError> {
+    let path = PathBuf::from(format!("/sys/dev/block/{}:{}/diskseq", major(device), minor(device)));
+    let text = fs::read_to_string(&path);
+    text.and_then(|text| text.trim().parse().map_err(io::Error::other)).map_err(failed("read", &path))
 }
 
 /// Locks an image through a descriptor of its own: a loop device keeps the one that it is given, and

@@ -5,6 +5,7 @@
 //! disk and the snapshots of all of the task's volumes (its consistency group) are committed together.
 
 use std::io::{Read, Write};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use thiserror::Error;
@@ -175,11 +176,12 @@ impl LocalReplica {
         })
     }
 
-    /// Makes the file at [`Self::path`] equal to the received snapshot, so that it can be verified. Unless
-    /// a commit follows, the next sender compares checksums.
-    pub fn prepare_verification(&mut self) -> Result<(), VolumeReplicaError> {
+    /// Returns the ranges of the file at [`Self::path`] that the commit will zero. The rest can be verified
+    /// now. Unless a commit follows, the next sender compares checksums.
+    pub fn prepare_verification(&self) -> Vec<Range<u64>> {
         self.link.lock().id = None;
-        self.change(|_, session| Ok(session.receiver.as_mut().map_or(Ok(()), BlockReceiver::punch_holes)?))
+        let receiver = self.session.as_ref().and_then(|session| session.receiver.as_ref());
+        receiver.map(|receiver| receiver.holes().runs().collect()).unwrap_or_default()
     }
 
     /// Commits the received snapshots of a group of volume replicas atomically: even after a crash, no two
@@ -244,7 +246,7 @@ impl LocalReplica {
             let incomplete = || ApplyError::Incomplete { image: replica.files.image.clone() };
             let mut receiver = session.receiver.take().ok_or_else(incomplete)?;
             receiver.finish()?;
-            Ok(receiver.into_holes())
+            Ok(receiver.holes())
         })
     }
 

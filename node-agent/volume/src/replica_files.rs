@@ -221,7 +221,7 @@ mod tests {
         target.apply(&second[..]).unwrap();
         target.finish().unwrap();
         let record = files.new_commit_record_path().unwrap();
-        let holes = target.into_holes();
+        let holes = target.holes();
         let prepare = || files.prepare(&holes, &record).unwrap();
         let decide = || {
             prepare();

@@ -28,7 +28,7 @@ use crate::error::{VolumeIoError, failed};
 use crate::extents::Extents;
 use crate::image_reader::{ImageReader, drop_page_cache, open};
 use crate::link::{FileStamp, LinkId, LinkState, ReplicaLink};
-use crate::loop_device::LoopDevice;
+use crate::loop_device::{LoopDevice, attachment};
 use crate::mount::{MountError, VolumeFreezeGuard, open_volume, sync};
 use crate::stream::{RecordWriter, StreamRecord};
 use crate::tracker::{Activity, TRACE_BUFFER_KIB, TrackError, TrackingGap, WriteTracker};
@@ -75,6 +75,8 @@ pub struct BlockSender {
     image: File,
     /// Device number of the tracked loop device.
     device_number: u64,
+    /// Between two attachments, `e2fsck` may write to the image unseen.
+    attachment: u64,
     tracker: WriteTracker,
     on_gap: GapHandler,
     /// The loop device's I/O counters when its written blocks were last collected.
@@ -92,7 +94,7 @@ pub struct BlockSender {
 #[derive(Debug, Clone, Copy)]
 struct Link {
     id: LinkId,
-    /// An image of another size may have been resized offline, which isn't tracked.
+    /// A resize ends the link.
     size_bytes: u64,
     /// Whether the link comes from a replica, so that the sender has no checksums of its own.
     is_inherited: bool,
@@ -141,6 +143,7 @@ impl BlockSender {
             dir: dir.to_owned(),
             image,
             device_number,
+            attachment: attachment(device_number)?,
             tracker,
             on_gap: GapHandler(Box::new(drop)),
             collected_at: Sectors::default(),
@@ -163,7 +166,7 @@ impl BlockSender {
 
     /// Whether the volume is still mounted from the tracked device.
     pub fn is_current(&self) -> bool {
-        open_volume(&self.dir).is_ok_and(|(_, number)| number == self.device_number)
+        open_volume(&self.dir).is_ok_and(|(_, number)| self.tracks(number))
     }
 
     /// Returns the link to offer to a replica, if no write has been missed. [`Self::resync`] must follow.
@@ -220,7 +223,7 @@ impl BlockSender {
     /// open through the unmount.
     pub fn demote(&mut self, device: &LoopDevice, replica: &ReplicaLink) {
         if let Some(link) = self.link.take()
-            && device.number == self.device_number
+            && self.tracks(device.number)
             && device.is_unmounted()
             && self.size_bytes().is_ok_and(|size_bytes| size_bytes == link.size_bytes)
             && let Ok(changes) = self.tracker.take(Activity::Frozen)
@@ -356,7 +359,7 @@ impl BlockSender {
     /// Marks the blocks written since the last call for sending. Returns the disk image's size, and any gap
     /// in write tracking. Fails if the volume was remounted on a different loop device, which isn't tracked.
     fn take_changes(&mut self, activity: Activity) -> Result<(u64, Option<TrackingGap>), SendError> {
-        if open_volume(&self.dir)?.1 != self.device_number {
+        if !self.tracks(open_volume(&self.dir)?.1) {
             return Err(SendError::OtherVolume { image: self.path.clone(), dir: self.dir.clone() });
         }
         let changes = self.tracker.take(activity)?;
@@ -364,6 +367,10 @@ impl BlockSender {
         self.collected_at = changes.counters;
         // Read the size last: if the image has grown since, writes to the new part are reported later.
         Ok((self.size_bytes()?, changes.gap))
+    }
+
+    fn tracks(&self, device: u64) -> bool {
+        device == self.device_number && attachment(device).is_ok_and(|now| now == self.attachment)
     }
 
     fn size_bytes(&self) -> Result<u64, VolumeIoError> {

@@ -121,12 +121,8 @@ impl BlockReceiver {
     }
 
     /// Returns the holes that are left to punch after the commit.
-    pub(crate) fn into_holes(self) -> BlockSet {
-        self.undo.map(|undo| undo.holes).unwrap_or_default()
-    }
-
-    pub(crate) fn punch_holes(&mut self) -> Result<(), VolumeIoError> {
-        self.undo.as_mut().map_or(Ok(()), |undo| undo.punch_holes(&mut self.image))
+    pub(crate) fn holes(&self) -> BlockSet {
+        self.undo.as_ref().map(|undo| undo.holes.clone()).unwrap_or_default()
     }
 
     fn write(&mut self, record: StreamRecord<'_>) -> Result<(), ApplyError> {

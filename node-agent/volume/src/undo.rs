@@ -105,13 +105,6 @@ impl UndoLog {
         Ok(())
     }
 
-    /// Punches the new holes ahead of the commit.
-    pub(crate) fn punch_holes(&mut self, image: &mut ImageWriter) -> Result<(), VolumeIoError> {
-        let holes = take(&mut self.holes);
-        self.save(image, holes.clone())?;
-        image.punch(&holes)
-    }
-
     /// Makes it safe to change `blocks`.
     pub(crate) fn save(&mut self, image: &ImageWriter, mut blocks: BlockSet) -> Result<(), VolumeIoError> {
         blocks.subtract(&self.saved);

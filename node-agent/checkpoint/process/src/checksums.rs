@@ -47,12 +47,18 @@ pub struct ContentsDiffer(String);
 
 impl Checksums {
     /// Computes the checksums of a volume's disk image, bypassing cached pages to read what is on disk.
-    pub fn of_image(name: &str, path: &Path) -> io::Result<Self> {
+    /// The sorted ranges `zeroed` count as holes.
+    pub fn of_image(name: &str, path: &Path, zeroed: &[Range<u64>]) -> io::Result<Self> {
         let (image, mut sums) = (File::open(path)?, Self::default());
         let size = image.metadata()?.len();
         fadvise(&image, 0, None, Advice::DontNeed)?;
         sums.add_item(name, format!("{size} bytes"))?;
-        sums.add_file(name, &image, 0..size, 0)?;
+
+        let mut start = 0;
+        for hole in zeroed.iter().chain([&(size..size)]) {
+            sums.add_file(name, &image, start..hole.start, start)?;
+            start = hole.end;
+        }
         fadvise(&image, 0, None, Advice::DontNeed)?;
         Ok(sums)
     }
@@ -178,7 +184,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(size).unwrap();
         content.iter().for_each(|(offset, data)| file.as_file().write_all_at(data, *offset).unwrap());
-        Checksums::of_image("disk", file.path()).unwrap()
+        Checksums::of_image("disk", file.path(), &[]).unwrap()
     }
 
     #[test]

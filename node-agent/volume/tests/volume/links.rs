@@ -98,6 +98,18 @@ fn modified_replica_is_compared() {
 }
 
 #[test]
+fn link_ends_when_the_image_is_detached() {
+    let mut pair = Pair::new();
+    let image = pair.primary.join("image");
+    volume::unmount(&pair.files).unwrap();
+    wait_until_detached(&image);
+    volume::mount(&image, &pair.files).unwrap();
+
+    assert!(!pair.sender.is_current());
+    assert_eq!(pair.sender.link(), None);
+}
+
+#[test]
 fn link_survives_swapping_roles() {
     let mut pair = Pair::new();
     for turn in 1..=3 {
@@ -162,8 +174,11 @@ proptest! {
         let mut round = Vec::new();
         send_at_rest(&image, &mut replica, &mut round);
         replica.receive(&round[..]).unwrap();
-        replica.prepare_verification().unwrap();
-        prop_assert!(fs::read(replica.path()).unwrap() == fs::read(&image).unwrap());
+        let mut pending = fs::read(replica.path()).unwrap();
+        for hole in replica.prepare_verification() {
+            pending[usize::try_from(hole.start).unwrap()..][..hole.count()].fill(0);
+        }
+        prop_assert!(pending == fs::read(&image).unwrap());
         drop(replica);
 
         let mut replica = open();

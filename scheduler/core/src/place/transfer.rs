@@ -116,11 +116,9 @@ pub(super) fn finished(state: &State) -> impl Iterator<Item = &Migration> {
     state.migrations().values().rev().filter(|migration| migration.phase == MigrationPhase::Cleaned)
 }
 
+/// Only the first round is sure to be spent sending, and not comparing or waiting.
 fn rate(migration: &Migration) -> Option<u64> {
-    let bytes = migration.stats.bytes.memory.saturating_add(migration.stats.bytes.files);
-    let at =
-        |phase| migration.history.iter().find(|entered| entered.phase == phase).map(|entered| entered.at_ms);
-    let took_ms = at(MigrationPhase::Committed)?.checked_sub(at(MigrationPhase::Reserved)?)?;
-    (bytes >= MEASURABLE_BYTES && migration.params.bandwidth_bytes_per_s.is_none())
-        .then(|| (bytes / took_ms.max(1)).saturating_mul(1000))
+    let round = migration.stats.rounds.first()?;
+    (round.sent_bytes >= MEASURABLE_BYTES && migration.params.bandwidth_bytes_per_s.is_none())
+        .then(|| (round.sent_bytes / (round.took_us / 1000).max(1)).saturating_mul(1000))
 }

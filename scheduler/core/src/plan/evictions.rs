@@ -15,6 +15,7 @@ use crate::place::room::{DISPLACED_MAX, automatic_target, relieving};
 use crate::place::{
     ClusterSnapshot, Horizon, Ranking, TaskRequirements, check_capacity, is_crashing, stop_and_move, to_drain,
 };
+use crate::replication::VolumeGroup;
 use crate::state::State;
 
 /// How long a probe must fail before tasks leave. Other nodes may be about to report the same.
@@ -182,6 +183,15 @@ fn filling_disk<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<Evict
 
     let mut tasks = to_drain(state, &node.name);
     tasks.retain(|task| snapshot.volumes(task).used_bytes() >= RELIEVING_BYTES_MIN);
+    // The copy on this node may become the replica, which then needs a third node.
+    tasks.retain(|task| {
+        VolumeGroup::of_slot(state, &task.id).is_some_and(|group| {
+            state
+                .nodes()
+                .values()
+                .any(|other| group.may_move_to(other) && group.replica_node() != Some(&other.name))
+        })
+    });
     tasks.sort_by_cached_key(|task| Reverse(snapshot.volumes(task).used_bytes()));
     Some(Eviction {
         tasks,
