@@ -110,6 +110,8 @@ pub struct PrecopyController {
     /// Time to send the remaining memory and files, as estimated after the previous pre-copy round.
     previous_remaining: Option<Duration>,
     extra_rounds: u32,
+    /// Whether the next scan finds all memory, which says nothing about the dirty rate.
+    starts_over: bool,
     /// Number of times that the task's CPU quota has been reduced so far to make pre-copy converge.
     throttle_steps: usize,
     /// Time since pre-copy started at which the task's CPU quota was last reduced or, before the first
@@ -138,6 +140,7 @@ impl PrecopyController {
             rates,
             previous_remaining: None,
             extra_rounds: 0,
+            starts_over: false,
             throttle_steps: 0,
             stepped_at: None,
             progress: None,
@@ -185,10 +188,15 @@ impl PrecopyController {
     pub fn start_over(&mut self) {
         self.previous_remaining = None;
         self.extra_rounds = 0;
+        self.starts_over = true;
     }
 
     /// Decides the next pre-copy step after a scan for changed memory and files.
     pub fn next(&mut self, measured: &RoundMeasurement, trigger: FreezeTrigger) -> PrecopyDecision {
+        let dirtied_in =
+            if std::mem::take(&mut self.starts_over) { Duration::ZERO } else { measured.dirtied_in };
+        let measured = &RoundMeasurement { dirtied_in, ..*measured };
+
         self.rates.update(measured);
         let estimate = self.estimate(measured);
         let converged = !self.policy.precopy || self.fits(&estimate) || self.is_single_round_done();

@@ -53,6 +53,17 @@ fn idle_task_needs_one_round() {
 }
 
 #[test]
+fn memory_is_precopied_again_after_starting_over() {
+    let mut converge = PrecopyController::new(policy(), Some(100 * MB));
+    let all = RoundMeasurement { memory_bytes: 5 * MB, dirtied_in: ms(10), ..RoundMeasurement::default() };
+    assert_eq!(kind(converge.next(&all, FreezeTrigger::WhenReady).action), "freeze");
+
+    converge.start_over();
+
+    assert_eq!(kind(converge.next(&all, FreezeTrigger::WhenReady).action), "send");
+}
+
+#[test]
 fn postcopy_freezes_after_one_round() {
     let once = PrecopyPolicy { single_round: true, ..policy() };
     check(once, FreezeTrigger::WhenReady, &[(0, 1000, 0, "send"), (10_000, 900, 10_000, "freeze")]);
