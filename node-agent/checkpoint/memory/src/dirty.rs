@@ -43,6 +43,7 @@ mod pagemap;
 pub mod process;
 mod read;
 mod shared;
+mod shared_writes;
 mod track;
 mod tracked;
 mod writes;
@@ -52,6 +53,7 @@ pub use memfds::open_unnamed;
 pub use page_checksums::{page_checksum, zero_page_checksum};
 pub use pagemap::ScannedPages;
 pub use read::{PageBatch, PageReadError, PageReadOutcome, read_file_pages, read_pages};
+pub use shared_writes::{Mapper, SharedWriteTracker};
 pub use writes::WriteTracker;
 
 /// Maps the container PID of each process in a container to its host PID.

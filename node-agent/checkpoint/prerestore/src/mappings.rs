@@ -205,6 +205,11 @@ impl Mapping {
         self.flags & SHARED == 0
     }
 
+    /// Returns whether the process can write to the shared memory, if only after mprotect(2).
+    pub(crate) fn may_write_to(&self, inode: Inode) -> bool {
+        self.flags & SHARED_WRITABLE != 0 && self.backing == Backing::SharedMemory { inode }
+    }
+
     fn is_late(&self) -> bool {
         match &self.backing {
             Backing::Anonymous => false,

@@ -5,6 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use container_checkpoint::dirty::DirtyTracking;
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster, with_handover};
 use dray_e2e::manifest::redis;
@@ -67,16 +68,35 @@ fn ids_may_be_reused_before_the_freeze() -> Result<()> {
 fn vfork_child_hides_no_writes_of_its_parent() -> Result<()> {
     with_script("pre-spawn", include_str!("pre_restore/vfork.py"), |cluster| {
         wait_for_step(cluster, "spawning")?;
-        let home = cluster.task(TASK)?.node;
-        let pause = cluster.failpoint(&home, FaultPoint::SourceConverged, FaultAction::Pause)?;
-        let name = cluster.migrate_with(TASK, &other_node(cluster, &home)?, &PRE_RESTORE)?;
-        pause.wait_reached()?;
-
-        resume(cluster)?;
-        wait_for_step(cluster, "spawned")?;
-        drop(pause);
-        expect_phase(&cluster.wait_for_migration(&name)?, "cleaned")
+        step_before_freeze(cluster, "spawned")
     })
+}
+
+#[test]
+fn no_write_to_shared_memory_escapes_tracking() -> Result<()> {
+    let is_tracked = u8::from(DirtyTracking::detect() == DirtyTracking::WriteProtect);
+    let script = format!("IS_TRACKED = {is_tracked}\n{}", include_str!("pre_restore/shared.py"));
+    with_script("pre-shared", &script, |cluster| {
+        for number in 0..2 {
+            wait_for_step(cluster, &format!("filled {number}"))?;
+            step_before_freeze(cluster, &format!("changed {number}"))?;
+            resume(cluster)?;
+        }
+        wait_for_step(cluster, "checked")
+    })
+}
+
+/// Migrates the task, and lets it run up to `step` after the last round.
+fn step_before_freeze(cluster: &Cluster, step: &str) -> Result<()> {
+    let home = cluster.task(TASK)?.node;
+    let pause = cluster.failpoint(&home, FaultPoint::SourceConverged, FaultAction::Pause)?;
+    let name = cluster.migrate_with(TASK, &other_node(cluster, &home)?, &PRE_RESTORE)?;
+    pause.wait_reached()?;
+
+    resume(cluster)?;
+    wait_for_step(cluster, step)?;
+    drop(pause);
+    expect_phase(&cluster.wait_for_migration(&name)?, "cleaned")
 }
 
 #[test]

@@ -1,7 +1,4 @@
 //! Finds the changed pages of a shared memory file by comparing each with the checksum of the target's copy.
-//!
-//! The kernel can't report which shared pages are dirty: a process's dirty bits disappear when it unmaps a page or
-//! exits, and a write through a file descriptor sets none.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -59,14 +56,18 @@ impl FileChecksums {
             .inspect_err(|_| self.0.clear())
     }
 
+    /// Returns those of `pages` that differ from the target's copy.
+    pub fn changed(&self, file: &File, pages: &Ranges) -> io::Result<Ranges> {
+        let pages = pages.iter().map(|span| bytes_to_pages(span.start)..bytes_to_pages(span.end));
+        self.compare_all(file, None, &Vec::from_iter(pages.flat_map(chunks_of)))
+    }
+
     /// Forgets the file's holes. Returns its other pages, also split into chunks.
     fn find_data(&mut self, file: &File, pages: usize) -> io::Result<(Ranges, Vec<Range<usize>>)> {
         let (mut present, mut chunks, mut behind) = (Ranges::new(), Vec::new(), 0);
         while let Some(data) = next_data(file, behind..pages)? {
             self.clear(behind..data.start);
-            chunks.extend(
-                data.clone().step_by(CHUNK_PAGES).map(|first| first..data.end.min(first + CHUNK_PAGES)),
-            );
+            chunks.extend(chunks_of(data.clone()));
             behind = data.end;
             present.insert(span_of(data));
         }
@@ -124,6 +125,10 @@ impl FileChecksums {
         }
         empty.iter().for_each(|number| drop(self.0.remove(number)));
     }
+}
+
+fn chunks_of(pages: Range<usize>) -> impl Iterator<Item = Range<usize>> {
+    pages.clone().step_by(CHUNK_PAGES).map(move |first| first..pages.end.min(first + CHUNK_PAGES))
 }
 
 fn span_of(pages: Range<usize>) -> Span {

@@ -25,7 +25,7 @@ pub(super) struct TrackedProcess {
     /// Whether a completed dirty-page scan has already reported this process.
     pub(super) is_reported: bool,
     /// The userfaultfd created in the process for write protection. Closing it unregisters all mappings.
-    protection: Option<OwnedFd>,
+    pub(super) protection: Option<OwnedFd>,
     /// Memory mappings that can't be registered with a userfaultfd, on this node or on the migration's
     /// target.
     unregistrable: Ranges,

@@ -2,9 +2,11 @@
 //! that it hasn't read before.
 
 use std::io;
+use std::os::fd::AsFd;
 use std::time::Instant;
 
 use checkpoint_process::ranges::{Ranges, Span};
+use checkpoint_process::sys::protect;
 
 use super::DirtyTracking;
 use super::direct::{uses_direct_io, wait_for_reads};
@@ -66,6 +68,16 @@ impl WriteTracker {
 
         found.written = found.written.union(&self.tracked.recent.pages_to_recheck(Instant::now()));
         Ok(found)
+    }
+
+    /// Protects all pages of further mappings, present or not. The process must have been scanned.
+    pub(super) fn protect_whole(&self, mappings: &[Span]) -> io::Result<()> {
+        let uffd = self.tracked.protection.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+        for &span in mappings {
+            protect::register(uffd.as_fd(), span)?;
+            protect::protect(uffd.as_fd(), span)?;
+        }
+        Ok(())
     }
 
     fn scan_and_protect(&mut self, mappings: &[Span]) -> io::Result<ScannedPages> {

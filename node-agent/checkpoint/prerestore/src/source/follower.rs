@@ -84,7 +84,7 @@ impl Follower {
 
         self.add_zombie_leaders(&container);
         self.shared.find(&resolver);
-        self.shared.compare_running();
+        self.shared.compare_running(&self.originals);
 
         let private = self.originals.iter().map(|(id, original)| original.unsent_bytes(self.mirrors.get(id)));
         Ok(private.sum::<u64>() + self.shared.unsent_bytes())

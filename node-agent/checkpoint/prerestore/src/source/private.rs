@@ -8,19 +8,19 @@ use std::collections::BTreeMap;
 
 use checkpoint_inspect::preflight::wait_for_aio;
 use checkpoint_memory::dirty::{
-    DirtyTracking, PageBatch, PageReadError, ScannedPages, WriteTracker, page_checksum, read_pages,
+    DirtyTracking, Mapper, PageBatch, PageReadError, ScannedPages, WriteTracker, page_checksum, read_pages,
     zero_page_checksum,
 };
 use checkpoint_process::ranges::{Ranges, Span};
 
 use super::Sink;
-use crate::Id;
 use crate::container::Process;
 use crate::error::{Result, Unsupported, require};
 use crate::mappings::{AddressSpace, Backing, Listing, Mapping};
 use crate::paths::Resolver;
 use crate::tree::Node;
 use crate::update::{ProcessLayout, Update};
+use crate::{Id, Inode};
 
 /// A process of the container, at its last scan.
 pub(super) struct Original {
@@ -74,6 +74,11 @@ impl Original {
         listing.guards = pages.guards.iter().collect();
         self.record(process, &listing, pages)?;
         Ok(listing)
+    }
+
+    pub(super) fn as_mapper_of(&self, inode: Inode) -> Mapper<'_> {
+        let writable = self.layout.mappings.iter().filter(|mapping| mapping.may_write_to(inode));
+        Mapper { tracker: &self.tracker, spans: writable.map(|mapping| mapping.span).collect() }
     }
 
     pub(super) fn unsent_bytes(&self, mirror: Option<&Mirror>) -> u64 {

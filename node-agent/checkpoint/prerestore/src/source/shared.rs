@@ -1,7 +1,8 @@
-//! Shared memory. The kernel doesn't track who writes it, so each scan compares all of it with the
-//! checksums of the copy.
+//! Shared memory. A scan compares the pages that may have been written with the checksums of the copy.
+//! Without a [`SharedWriteTracker`] that has seen every write, those are all pages.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io;
 use std::mem::take;
 use std::os::fd::AsFd;
@@ -9,18 +10,21 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use checkpoint_memory::dirty::{
-    FileChecksums, FilePages, PageReadError, page_checksum, read_file_pages, zero_page_checksum,
+    FileChecksums, FilePages, PageReadError, SharedWriteTracker, page_checksum, read_file_pages,
+    zero_page_checksum,
 };
 use checkpoint_memory::pages::FIRST_MEMFD_NUMBER;
-use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Ranges};
+use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
 use checkpoint_process::sys::mapped::MappedFile;
+use tracing::instrument;
 
 use super::Sink;
-use crate::Inode;
+use super::private::Original;
 use crate::error::Result;
 use crate::paths::{Resolver, UnnamedFile};
 use crate::shared_memory::SharedLayout;
 use crate::update::Update;
+use crate::{Id, Inode};
 
 /// A larger file is read without a mapping, so that sparse files can't use up the agent's address space.
 const MAPPED_PAGES_MAX: usize = (256 << 30) / PAGE;
@@ -39,6 +43,7 @@ struct SharedFile {
     /// The layout that the copy has.
     sent: Option<SharedLayout>,
     checksums: FileChecksums,
+    tracker: Option<SharedWriteTracker>,
     present: Ranges,
     unsent: Ranges,
     /// The pages that the copy may have, and that `checksums` already counts as holes.
@@ -65,16 +70,26 @@ impl SharedFiles {
         self.files.get(&inode).is_some_and(|file| file.original.is_some())
     }
 
-    pub(super) fn compare_running(&mut self) {
+    pub(super) fn compare_running(&mut self, processes: &BTreeMap<Id, Original>) {
         let started = Instant::now();
         for file in self.files.values_mut() {
-            let _unmapped_meanwhile = file.compare(false);
+            if file.compare_written(SharedWriteTracker::scan).is_none() {
+                file.tracker = file.track(processes);
+                let _unmapped_meanwhile = file.compare_all(false);
+            }
         }
         self.compare_time = started.elapsed();
     }
 
+    #[instrument(level = "debug", skip_all)]
     pub(super) fn compare_frozen(&mut self) -> io::Result<()> {
-        self.files.values_mut().try_for_each(|file| file.compare(true))
+        for file in self.files.values_mut() {
+            if file.compare_written(SharedWriteTracker::scan_frozen).is_none() {
+                tracing::debug!(bytes = file.present.bytes(), "comparing all of a shared memory file");
+                file.compare_all(true)?;
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -132,6 +147,7 @@ impl SharedFile {
             original: Some(original),
             sent: None,
             checksums: FileChecksums::default(),
+            tracker: None,
             present: Ranges::new(),
             unsent: Ranges::new(),
             stale: Ranges::new(),
@@ -139,7 +155,38 @@ impl SharedFile {
         }
     }
 
-    fn compare(&mut self, is_frozen: bool) -> io::Result<()> {
+    fn track(&self, processes: &BTreeMap<Id, Original>) -> Option<SharedWriteTracker> {
+        let original = self.original.as_ref()?;
+        let mappers: Vec<_> = processes.values().map(|one| one.as_mapper_of(original.inode())).collect();
+        let file = original.open().ok()?;
+        let tracker = SharedWriteTracker::start(&file, &mappers)?;
+
+        // The comparison covers only the size that the scan has found.
+        (file.metadata().ok()?.len() == original.metadata.len()).then_some(tracker)
+    }
+
+    /// Returns `None`, and ends the tracking, if a write may have been missed.
+    fn compare_written(&mut self, scan: fn(&mut SharedWriteTracker, &File) -> Option<Ranges>) -> Option<()> {
+        let mut tracker = self.tracker.take()?;
+        let original = self.original.as_ref()?;
+        let file = original.open().ok()?;
+
+        // A mapping may extend beyond the file.
+        let whole = Span::new(0, original.metadata.len().next_multiple_of(PAGE_BYTES));
+        let written: Ranges = scan(&mut tracker, &file)?.within(whole).collect();
+        if written.bytes() > self.present.bytes() {
+            // This skips the holes, of which a task can have exabytes.
+            self.tracker = Some(tracker);
+            return self.compare_all(false).ok();
+        }
+
+        self.unsent = self.unsent.union(&self.checksums.changed(&file, &written).ok()?);
+        self.present = self.present.union(&self.unsent);
+        self.tracker = Some(tracker);
+        Some(())
+    }
+
+    fn compare_all(&mut self, is_frozen: bool) -> io::Result<()> {
         self.unsent = Ranges::new();
         let Some(original) = &self.original else { return Ok(()) };
         let size_bytes = original.metadata.len();
@@ -157,6 +204,7 @@ impl SharedFile {
             Ok(pages) => pages,
             Err(error) => {
                 self.checksums = FileChecksums::default();
+                self.tracker = None;
                 self.stale = self.stale.union(&had);
                 return Err(error);
             }
@@ -199,5 +247,13 @@ impl SharedFile {
             sink.update(&update)?;
         }
         Ok(())
+    }
+}
+
+impl Drop for SharedFile {
+    fn drop(&mut self) {
+        if let Some(Ok(file)) = self.original.as_deref().map(UnnamedFile::open) {
+            SharedWriteTracker::unmark(&file);
+        }
     }
 }

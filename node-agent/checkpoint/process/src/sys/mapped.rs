@@ -15,7 +15,7 @@ use libc::{MAP_ANONYMOUS, MAP_FAILED, MAP_FIXED, MAP_PRIVATE, MAP_SHARED, PROT_R
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
 use nix::sys::uio::{RemoteIoVec, process_vm_writev};
 
-use crate::ranges::PAGE;
+use crate::ranges::{PAGE, Span};
 
 thread_local! {
     /// The start and end address of what this thread is reading. The handler empties it.
@@ -44,6 +44,10 @@ impl MappedFile {
         } else {
             Ok(Self { address: start.expose_provenance(), pages })
         }
+    }
+
+    pub fn span(&self) -> Span {
+        Span::new(self.address as u64, (self.address + self.pages * PAGE) as u64)
     }
 
     /// Passes `pages` to `read`, which must tolerate bytes that change meanwhile.

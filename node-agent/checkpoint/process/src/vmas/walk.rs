@@ -6,8 +6,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use super::btf::BtfTypes;
 use dray_linux::bpf::{self, IteratorScope, SEQ_WRITE, insn};
 
-/// Size of the record that the BPF program writes per mapping: six 64-bit words.
-const RECORD_BYTES: usize = 48;
+/// Size of the record that the BPF program writes per mapping: seven 64-bit words.
+const RECORD_BYTES: usize = 56;
 
 /// Buffer size for reading memory mappings from the BPF iterator. Kept small because the kernel fills the
 /// rest of the last read by repeating the final mapping, which takes time.
@@ -28,6 +28,9 @@ pub struct Vma {
     pub path: u64,
     /// The address of the `struct file`. On overlayfs, its inode is that of a layer.
     pub file: u64,
+    /// `vm_lock_seq`, which changes whenever the mapping is changed, or copied by fork(2) or mremap(2)
+    /// (the kernel's mm/process_addrs.rst). `None` before Linux 6.4.
+    pub generation: Option<u32>,
 }
 
 impl Vma {
@@ -44,7 +47,7 @@ impl VmaWalker {
         let offset = |member| types.offset("vm_area_struct", member);
         let members = [offset("vm_start")?, offset("vm_end")?, offset("vm_flags")?, offset("vm_pgoff")?];
         let dentry = types.offset("file", "f_path")? + types.offset("path", "dentry")?;
-        let program = program(members, offset("vm_file")?, dentry);
+        let program = program(members, offset("vm_file")?, dentry, offset("vm_lock_seq"));
         bpf::load(&program, types.function("bpf_iter_task_vma")?).ok().map(Self)
     }
 
@@ -69,21 +72,28 @@ impl VmaWalker {
 
 fn mapping(record: &[u8; RECORD_BYTES]) -> Vma {
     let (words, _) = record.as_chunks::<8>();
-    let [start, end, flags, offset_pages, file, path] =
-        [0, 1, 2, 3, 4, 5].map(|at: usize| u64::from_ne_bytes(words[at]));
-    Vma { start, end, flags, offset_pages, path, file }
+    let [generation, start, end, flags, offset_pages, file, path] =
+        std::array::from_fn(|at| u64::from_ne_bytes(words[at]));
+    Vma { start, end, flags, offset_pages, path, file, generation: generation.try_into().ok() }
 }
 
 /// Builds the BPF iterator program that emits one record per memory mapping:
-/// `if (vma) seq_write(meta->seq, {five members of vma, vma->vm_file ? its dentry : 0})`. The context holds
+/// `if (vma) seq_write(meta->seq, {six members of vma, vma->vm_file ? its dentry : 0})`. The context holds
 /// pointers to `meta`, the task and the VMA; `seq` is the first member of `meta`.
-fn program([start, end, flags, offset]: [i16; 4], file: i16, dentry: i16) -> [u64; 24] {
-    use bpf::code::{ADD, CALL, EXIT, IF_EQUAL, LOAD, MOVE, SET, STORE};
+fn program(
+    [start, end, flags, offset]: [i16; 4],
+    file: i16,
+    dentry: i16,
+    generation: Option<i16>,
+) -> [u64; 26] {
+    use bpf::code::{ADD, CALL, EXIT, IF_EQUAL, LOAD, LOAD_INT, MOVE, SET, STORE};
     const STACK: u8 = 10;
     [
         insn(MOVE, 6, 1, 0, 0),
         insn(LOAD, 7, 6, 16, 0),
-        insn(IF_EQUAL, 7, 0, 19, 0),
+        insn(IF_EQUAL, 7, 0, 21, 0),
+        generation.map_or(insn(SET, 1, 0, 0, -1), |at| insn(LOAD_INT, 1, 7, at, 0)),
+        insn(STORE, STACK, 1, -56, 0),
         insn(LOAD, 1, 7, start, 0),
         insn(STORE, STACK, 1, -48, 0),
         insn(LOAD, 1, 7, end, 0),
@@ -100,8 +110,8 @@ fn program([start, end, flags, offset]: [i16; 4], file: i16, dentry: i16) -> [u6
         insn(LOAD, 1, 6, 0, 0),
         insn(LOAD, 1, 1, 0, 0),
         insn(MOVE, 2, STACK, 0, 0),
-        insn(ADD, 2, 0, 0, -48),
-        insn(SET, 3, 0, 0, 48),
+        insn(ADD, 2, 0, 0, -56),
+        insn(SET, 3, 0, 0, 56),
         insn(CALL, 0, 0, 0, SEQ_WRITE),
         insn(SET, 0, 0, 0, 0),
         insn(EXIT, 0, 0, 0, 0),

@@ -110,7 +110,15 @@ fn parse(smaps: &str) -> Vec<vmas::Vma> {
     let vma = |(line, flags): (MapsLine<'_>, u64)| {
         let Span { start, end } = line.span;
         let path = if line.has_file() { end } else { 0 };
-        vmas::Vma { start, end, flags, offset_pages: line.offset / PAGE_BYTES, path, file: 0 }
+        vmas::Vma {
+            start,
+            end,
+            flags,
+            offset_pages: line.offset / PAGE_BYTES,
+            path,
+            file: 0,
+            generation: None,
+        }
     };
     let flags = smaps.lines().filter_map(|line| line.strip_prefix("VmFlags:")).map(bits);
     let all = smaps.lines().filter_map(MapsLine::parse).zip(flags).map(vma);

@@ -1,0 +1,248 @@
+//! Dirty tracking for a shared memory file, by write protection of every mapping of it (Linux 6.7).
+//!
+//! Absent pages are protected too, so a page that is written and then swapped out or dropped still shows.
+//! Other changes leave a trace, after which the caller must compare all pages:
+//!
+//! | change | trace |
+//! | --- | --- |
+//! | exit, exec, fork, munmap(2), mremap(2) | a mapping is gone, or has another [`Vma::generation`] |
+//! | a mapping in any other process | the kernel counts more writable mappings |
+//! | mmap(2) that is undone before the next scan | the file's access time is no longer zero |
+//! | write(2), truncation, a punched hole | the kernel removes the file's capabilities, an empty set |
+//!
+//! The exception is such a brief mapping of a descriptor with `O_NOATIME` (docs/known-issues.md).
+
+use std::fs::{File, FileTimes};
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::sync::LazyLock;
+use std::time::{Instant, UNIX_EPOCH};
+
+use checkpoint_process::kernel::KernelStruct;
+use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
+use checkpoint_process::sys::mapped::MappedFile;
+use checkpoint_process::sys::pagemap::{PageRegion, PagemapScan, category, flag};
+use checkpoint_process::sys::protect;
+use checkpoint_process::threads::map_in_parallel;
+use checkpoint_process::vmas::{self, Vma};
+use procfs::process::Process;
+use procfs::{Current as _, Meminfo};
+use rustix::fs::{
+    IFlags, MemfdFlags, XattrFlags, fgetxattr, fremovexattr, fsetxattr, ftruncate, ioctl_getflags,
+    memfd_create,
+};
+
+use super::direct::{RecentlyDirty, uses_direct_io};
+use super::writes::WriteTracker;
+
+const CAPABILITIES: &str = "security.capability";
+/// A `vfs_cap_data` of revision 2.
+const NO_CAPABILITIES: [[u8; 4]; 5] = [[0, 0, 0, 2], [0; 4], [0; 4], [0; 4], [0; 4]];
+
+/// Less data is compared about as quickly.
+const DATA_BYTES_MIN: u64 = 64 << 20;
+/// Each mapping needs all of its page tables, which every scan walks.
+const MAPPED_PER_TABLE_BYTE: u64 = 512;
+/// The page tables may take this fraction of the file's data, and of the node's available memory.
+const TABLES_DIVISOR: u64 = 4;
+
+/// A process of the container, and its shared mappings of the file that are writable, or can be made so.
+#[derive(Debug)]
+pub struct Mapper<'a> {
+    pub tracker: &'a WriteTracker,
+    /// In ascending order.
+    pub spans: Vec<Span>,
+}
+
+/// Finds the pages of a shared memory file that may have been written since the previous scan.
+#[derive(Debug)]
+pub struct SharedWriteTracker {
+    /// Each process's PID and mappings.
+    mappings: Vec<(i32, Vec<Vma>)>,
+    /// The address of the file's `struct inode`.
+    inode: u64,
+    recent: RecentlyDirty,
+}
+
+impl SharedWriteTracker {
+    /// Starts tracking, after which the caller must compare all pages once. Returns `None` if that is
+    /// impossible, or not worth it. `file` must be open with `O_NOATIME`.
+    pub fn start(file: &File, mappers: &[Mapper<'_>]) -> Option<Self> {
+        let metadata = file.metadata().ok()?;
+        if !is_worth_tracking(metadata.blocks() * 512, mappers) {
+            return None;
+        }
+
+        let mut mappings = Vec::new();
+        for Mapper { tracker, spans } in mappers.iter().filter(|mapper| !mapper.spans.is_empty()) {
+            tracker.protect_whole(spans).ok()?;
+            mappings.push((tracker.pid(), list(tracker.pid(), spans).ok()?));
+        }
+        let inode = common_inode(mappings.iter().flat_map(|(_, vmas)| vmas), metadata.ino())?;
+
+        let mut tracker = Self { mappings, inode, recent: RecentlyDirty::default() };
+        // Another container's tracker must keep its traces.
+        if !tracker.has_all_mappings().ok()? {
+            return None;
+        }
+
+        // These wait for a write in progress.
+        Self::unmark(file);
+        fsetxattr(file, CAPABILITIES, NO_CAPABILITIES.as_flattened(), XattrFlags::CREATE).ok()?;
+        file.set_times(FileTimes::new().set_accessed(UNIX_EPOCH)).ok()?;
+
+        let all = Span::new(0, metadata.len().next_multiple_of(PAGE_BYTES));
+        tracker.note_direct_reads(&Ranges::from_iter([all]));
+        tracker.is_only_writer(file).ok()?.then_some(tracker)
+    }
+
+    /// Removes the attribute that tracking has given the file.
+    pub fn unmark(file: &File) {
+        if is_marked(file) {
+            let _removed_meanwhile = fremovexattr(file, CAPABILITIES);
+        }
+    }
+
+    /// Returns the written pages by offset, and protects them again. `None` means that a write may have
+    /// been missed, and that this tracker must be dropped.
+    pub fn scan(&mut self, file: &File) -> Option<Ranges> {
+        let again = self.recent.pages_to_recheck(Instant::now());
+        let written = self.written(file, flag::PROTECT)?;
+        self.note_direct_reads(&written);
+        Some(written.union(&again))
+    }
+
+    /// Like [`Self::scan`], but protects nothing.
+    pub fn scan_frozen(&mut self, file: &File) -> Option<Ranges> {
+        Some(self.written(file, 0)?.union(&self.recent.pages_to_recheck(Instant::now())))
+    }
+
+    fn written(&self, file: &File, flags: u64) -> Option<Ranges> {
+        if !self.is_only_writer(file).ok()? {
+            return None;
+        }
+
+        let parts = map_in_parallel(&self.mappings, |(pid, vmas)| written_by(*pid, vmas, flags));
+        parts.into_iter().try_fold(Ranges::new(), |all, part| Some(all.union(&part?)))
+    }
+
+    /// Returns whether the file itself shows no trace of another writer than the protected mappings.
+    fn is_only_writer(&self, file: &File) -> io::Result<bool> {
+        let records_access = !ioctl_getflags(file)?.contains(IFlags::NOATIME);
+        Ok(is_marked(file) && records_access && file.metadata()?.atime() == 0 && self.has_all_mappings()?)
+    }
+
+    fn has_all_mappings(&self) -> io::Result<bool> {
+        let protected: usize = self.mappings.iter().map(|(_, vmas)| vmas.len()).sum();
+        let writable: usize = KernelStruct::read("inode", self.inode)?.get("i_data.i_mmap_writable")?;
+        Ok(writable == protected)
+    }
+
+    fn note_direct_reads(&mut self, written: &Ranges) {
+        if self.mappings.iter().any(|(pid, _)| uses_direct_io(*pid)) {
+            self.recent.record(Instant::now(), written.clone());
+        }
+    }
+}
+
+fn is_marked(file: &File) -> bool {
+    let mut found = [[0_u8; 4]; 5];
+    fgetxattr(file, CAPABILITIES, found.as_flattened_mut()).is_ok() && found == NO_CAPABILITIES
+}
+
+/// The new page tables are charged to the agent, and stay. So a task must not pile them up.
+fn is_worth_tracking(data_bytes: u64, mappers: &[Mapper<'_>]) -> bool {
+    if data_bytes < DATA_BYTES_MIN {
+        return false;
+    }
+
+    let spans = mappers.iter().flat_map(|mapper| &mapper.spans);
+    let needed_bytes: u64 = spans.map(|span| span.bytes() / MAPPED_PER_TABLE_BYTE + PAGE_BYTES).sum();
+    let table_kib = |mapper: &Mapper<'_>| Process::new(mapper.tracker.pid()).ok()?.status().ok()?.vmpte;
+    let existing_bytes = mappers.iter().filter_map(table_kib).sum::<u64>() * 1024;
+    let available_bytes = Meminfo::current().ok().and_then(|memory| memory.mem_available).unwrap_or(0);
+
+    needed_bytes.max(existing_bytes) <= data_bytes.min(available_bytes) / TABLES_DIVISOR
+}
+
+/// Lists those of a process's mappings that are exactly one of `spans`.
+fn list(pid: i32, spans: &[Span]) -> io::Result<Vec<Vma>> {
+    let mut vmas = vmas::list(pid)?;
+    vmas.retain(|vma| vma.generation.is_some() && spans.binary_search(&span_of(vma)).is_ok());
+    Ok(vmas)
+}
+
+/// Returns the inode's address, if all mappings have the file with this number, and it records accesses.
+fn common_inode<'a>(vmas: impl Iterator<Item = &'a Vma>, number: u64) -> Option<u64> {
+    let mut common = None;
+    for vma in vmas {
+        let file = KernelStruct::read("file", vma.file).ok()?;
+        let inode: u64 = file.get("f_inode").ok()?;
+        if *common.get_or_insert(inode) != inode || file.get::<i32>("f_flags").ok()? & libc::O_NOATIME != 0 {
+            return None;
+        }
+    }
+
+    let found: u64 = KernelStruct::read("inode", common?).ok()?.get("i_ino").ok()?;
+    common.filter(|_| found == number)
+}
+
+fn written_by(pid: i32, vmas: &[Vma], flags: u64) -> Option<Ranges> {
+    static SKIPS_TABLES: LazyLock<bool> = LazyLock::new(|| skips_missing_tables().unwrap_or(true));
+
+    let entries = category::PRESENT | category::SWAPPED;
+    let empty = PagemapScan {
+        category_inverted: entries,
+        category_mask: entries,
+        return_mask: entries,
+        ..PagemapScan::default()
+    };
+    let pagemap = File::open(format!("/proc/{pid}/pagemap")).ok()?;
+    let mut regions = [PageRegion::default(); 128];
+
+    let mut written = Ranges::new();
+    for vma in vmas {
+        let first = vma.offset_pages.checked_mul(PAGE_BYTES)?;
+        let offset = |address| first + (address - vma.start);
+        let mut add =
+            |region: &PageRegion| written.insert(Span::new(offset(region.start), offset(region.end)));
+        if *SKIPS_TABLES {
+            empty.for_each(&pagemap, span_of(vma), &mut regions, &mut add).ok()?;
+        }
+        written_pages(flags).for_each(&pagemap, span_of(vma), &mut regions, add).ok()?;
+    }
+
+    let spans: Vec<_> = vmas.iter().map(span_of).collect();
+    (list(pid, &spans).ok()? == vmas).then_some(written)
+}
+
+/// The kernel has a fast path for exactly these masks, in which an empty entry counts as written.
+fn written_pages(flags: u64) -> PagemapScan {
+    PagemapScan {
+        flags: flags | flag::ALL_REGISTERED,
+        category_mask: category::WRITTEN,
+        return_mask: category::WRITTEN,
+        ..PagemapScan::default()
+    }
+}
+
+/// `MADV_DONTNEED` frees a page table whose pages were all written. Older kernels don't report those.
+fn skips_missing_tables() -> io::Result<bool> {
+    const PAGES: u16 = 1024;
+
+    let file = memfd_create("probe", MemfdFlags::CLOEXEC)?;
+    ftruncate(&file, u64::from(PAGES) * PAGE_BYTES)?;
+    let untouched = MappedFile::new(file.as_fd(), PAGES.into())?;
+    let uffd = protect::create_uffd()?;
+    protect::enable_async(uffd.as_fd())?;
+    protect::register(uffd.as_fd(), untouched.span())?;
+
+    let mut regions = [PageRegion::default()];
+    written_pages(0).run(File::open("/proc/self/pagemap")?.as_fd(), untouched.span(), &mut regions)?;
+    Ok(regions[0].span() != untouched.span())
+}
+
+fn span_of(vma: &Vma) -> Span {
+    Span { start: vma.start, end: vma.end }
+}
