@@ -6,6 +6,7 @@ use std::cell::Cell;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use container_checkpoint::files::{
     FileRoundStats, TreeApplyError, TreeReceiver, TreeSendError, TreeSender, TreeState,
 };
 use proptest::prelude::*;
-use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
+use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate, inotify};
 use tempfile::TempDir;
 
 use mutator::Mutator;
@@ -169,6 +170,85 @@ proptest! {
         during_rounds("/var/tmp", seed);
         during_rounds("/dev/shm", seed);
     }
+}
+
+/// An ext4 with the geometry of a writable layer.
+struct Layer(TempDir);
+
+impl Layer {
+    fn mount() -> Self {
+        let dir = TempDir::new_in("/var/tmp").unwrap();
+        let script =
+            "mkfs.ext4 -q -b 4096 -I 256 -O ^64bit $0/image 4G >/dev/null && mount -o loop $0/image $0";
+        assert!(Command::new("sh").args(["-c", script]).arg(dir.path()).status().unwrap().success());
+        Self(dir)
+    }
+
+    fn tree(&self) -> (TempDir, Pair) {
+        let tree = TempDir::new_in(&self.0).unwrap();
+        let pair = Pair::of(tree.path());
+        (tree, Pair { source: pair.source.keeping_inodes(), ..pair })
+    }
+}
+
+impl Drop for Layer {
+    fn drop(&mut self) {
+        Command::new("umount").arg("--lazy").arg(self.0.path()).status().unwrap();
+    }
+}
+
+/// Only older timestamps are trusted.
+fn settle() {
+    thread::sleep(Duration::from_millis(2050));
+}
+
+#[test]
+fn inode_table_shows_every_change() {
+    let layer = Layer::mount();
+    let mut cases = Vec::new();
+    for seed in 0..24 {
+        let (tree, pair) = layer.tree();
+        let mut mutator = Mutator::new(tree.path(), seed);
+        (0..150).for_each(|_| mutator.change());
+        cases.push((mutator, pair, tree));
+    }
+    settle();
+
+    for (steps, (mut mutator, mut pair, tree)) in (0..).zip(cases) {
+        pair.partial_round(steps);
+        for _ in 0..2 {
+            pair.round(TreeState::Live);
+        }
+        for _ in 0..10 {
+            mutator.change();
+            pair.partial_round(steps % 4);
+            pair.round(TreeState::Live);
+            assert_same(pair.copy.path(), tree.path());
+        }
+        pair.finish(tree.path());
+    }
+}
+
+#[test]
+fn quiet_directories_are_not_listed_but_keep_their_links() {
+    let layer = Layer::mount();
+    let (tree, mut pair) = layer.tree();
+    let path = |name| tree.path().join(name);
+    fs::create_dir(path("quiet")).unwrap();
+    fs::create_dir(path("old")).unwrap();
+    fs::write(path("quiet/file"), "x").unwrap();
+    fs::hard_link(path("quiet/file"), path("old/link")).unwrap();
+    settle();
+    pair.round(TreeState::Live);
+    pair.round(TreeState::Live);
+
+    let opens = inotify::init(inotify::CreateFlags::NONBLOCK).unwrap();
+    inotify::add_watch(&opens, path("quiet"), inotify::WatchFlags::OPEN).unwrap();
+    pair.round(TreeState::Live);
+    assert_eq!(rustix::io::ioctl_fionread(&opens), Ok(0));
+
+    fs::rename(path("old"), path("new")).unwrap();
+    pair.finish(tree.path());
 }
 
 #[test]

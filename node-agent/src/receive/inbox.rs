@@ -103,11 +103,8 @@ impl Inbox {
                 "the migration source exceeded the limit of {OPEN_ARCHIVES_MAX} concurrent file archives"
             );
             let archive: Archive = chunk.archive.parse()?;
-            let mut files = self.files.destinations.remove(&archive);
-            if let Some(ArchiveDestination::Blocks(volume)) = &mut files {
-                volume.set_paced(self.is_precopy);
-            }
-            let begun = ArchiveWorker::spawn(&self.target, &self.incoming, archive, files);
+            let files = self.files.destinations.remove(&archive);
+            let begun = ArchiveWorker::spawn(self, archive, files);
             self.open.insert(chunk.archive.clone(), begun);
         }
         let Some(unpacking) = self.open.get(&chunk.archive) else { return Ok(()) };
@@ -265,15 +262,12 @@ struct ArchiveWorker {
 }
 
 impl ArchiveWorker {
-    fn spawn(
-        target: &MigrationTarget,
-        incoming: &IncomingTask,
-        archive: Archive,
-        files: Option<ArchiveDestination>,
-    ) -> ArchiveWorker {
+    fn spawn(inbox: &Inbox, archive: Archive, files: Option<ArchiveDestination>) -> ArchiveWorker {
+        let Inbox { target, incoming, .. } = inbox;
+        let is_precopy = inbox.is_precopy;
         let (chunks, parts) = mpsc::channel(ARCHIVE_QUEUE_CAPACITY);
         let (here, who, what) = (target.machine.clone(), incoming.clone(), archive.clone());
-        let take = move || unpack_round(&here, &who, &what, files, ArchiveReader::new(parts));
+        let take = move || unpack_round(&here, &who, &what, files, ArchiveReader::new(parts), is_precopy);
         let work = target.lifecycle.workers.spawn(&incoming.id, take);
         ArchiveWorker { archive, chunks, work }
     }

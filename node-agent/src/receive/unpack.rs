@@ -48,6 +48,26 @@ pub(crate) enum ArchiveDestination {
     Blocks(LocalReplica),
 }
 
+impl ArchiveDestination {
+    /// While the task runs, the disk gets no backlog that the freeze would wait behind.
+    fn apply(&mut self, reader: &mut impl Read, is_precopy: bool) -> Result<()> {
+        const UNSYNCED_FILES_MAX: u64 = 1000;
+
+        match self {
+            Self::Tree(tree) => {
+                if tree.apply(reader)?.entries > UNSYNCED_FILES_MAX && is_precopy {
+                    tree.sync()?;
+                }
+            }
+            Self::Blocks(volume) => {
+                volume.set_paced(is_precopy);
+                volume.receive(reader)?;
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Unpacks one pre-copy round of an archive (a file tree, volume or metadata of an incoming task). `files` is
 /// the previous round's destination, or `None` in the first round.
 pub(crate) fn unpack_round(
@@ -56,6 +76,7 @@ pub(crate) fn unpack_round(
     archive: &Archive,
     files: Option<ArchiveDestination>,
     reader: ArchiveReader,
+    is_precopy: bool,
 ) -> Result<UnpackedArchive> {
     let (sidecar, archive) = archive.split();
     let id =
@@ -86,10 +107,7 @@ pub(crate) fn unpack_round(
         )?),
     };
     let mut reader = machine.limits.reserve.guard(reader);
-    match &mut files {
-        ArchiveDestination::Tree(tree) => drop(tree.apply(&mut reader)?),
-        ArchiveDestination::Blocks(volume) => drop(volume.receive(&mut reader)?),
-    }
+    files.apply(&mut reader, is_precopy)?;
     match archive {
         Archive::Checkpoint => {
             let ids = machine.root_id(incoming.ip)?;

@@ -79,7 +79,7 @@ pub(super) async fn send_final_state(
             trees.send_checksums(&frozen)?;
         }
         outbox.put(OutboxItem::End)?;
-        Ok((frozen, trees.volumes))
+        Ok((frozen, trees.into_volumes()))
     };
     if stream.takes_mounts {
         // A cancellation must not let the task be thawed halfway through this.

@@ -10,6 +10,7 @@ use container_checkpoint::Freezer;
 use container_checkpoint::files::{FileReadStats, TreeSender, TreeState, distinct_mappers};
 use container_runtime::Container;
 use container_volume::VolumeFreezeGuard;
+use dray_linux::background::drop_in_background;
 use dray_linux::clock::unix_us;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
@@ -188,6 +189,12 @@ impl FileSender {
     /// dropped.
     pub(super) fn finish_volumes(&mut self) -> Result<Vec<VolumeFreezeGuard>> {
         self.volumes.finish(&self.outbox)
+    }
+
+    pub(super) fn into_volumes(self) -> VolumeSender {
+        // Freeing what is known about many files takes long.
+        drop_in_background(self.trees);
+        self.volumes
     }
 
     /// Sends checksums of all files and volumes except logs. All other data must have been sent already.

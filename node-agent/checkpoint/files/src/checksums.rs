@@ -12,7 +12,7 @@ use rustix::fs::{AtFlags, FileType, Mode, OFlags, openat, readlinkat, statat};
 use crate::attributes::{self, ORIGIN};
 use crate::record::path_of;
 use crate::root::{TreeRoot, joined, names};
-use crate::scan::size;
+use crate::stamp::size;
 use checkpoint_process::checksums::Checksums;
 
 /// Computes the checksums of a directory tree that isn't being modified. Ownership is omitted, because a

@@ -25,6 +25,7 @@ mod error;
 mod frame;
 #[cfg(test)]
 mod hostile;
+mod inode_table;
 mod inodes;
 mod mapped;
 mod record;
@@ -34,6 +35,8 @@ mod root;
 mod round;
 mod scan;
 mod source;
+mod stamp;
+mod suspects;
 mod target;
 mod tree;
 

@@ -91,8 +91,22 @@ impl MappedFiles {
 
     /// Whether a file of the transferred directory tree may be memory-mapped with `MAP_SHARED`.
     pub(super) fn contains(&self, stat: &Stat, path: &[u8]) -> bool {
-        let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-        self.any || self.inodes.contains(&stat.st_ino) || self.names.contains(name)
+        self.has_inode(stat.st_ino) || self.has_name(path)
+    }
+
+    #[inline]
+    pub(super) fn has_inode(&self, inode: u64) -> bool {
+        self.any || self.inodes.contains(&inode)
+    }
+
+    #[inline]
+    pub(super) fn has_names(&self) -> bool {
+        !self.names.is_empty()
+    }
+
+    #[inline]
+    pub(super) fn has_name(&self, path: &[u8]) -> bool {
+        self.has_names() && self.names.contains(path.rsplit(|byte| *byte == b'/').next().unwrap_or_default())
     }
 }
 

@@ -15,7 +15,8 @@ use rustix::io::Errno;
 use crate::error::TreeSendError;
 use crate::record::{Entry, EntryKind, path_of};
 use crate::root::{TreeRoot, joined, names};
-use crate::scan::{ctime_of, entry_from_stat};
+use crate::scan::entry_from_stat;
+use crate::stamp::ctime_of;
 use crate::tree::PathUsage;
 
 /// How often a running container's tmpfs is scanned at most, while each scan sees it change.

@@ -18,7 +18,8 @@ use crate::mapped::MappedFiles;
 use crate::record::{Entry, EntryKind, Remove, TreeRecord, path_of, split_checked};
 use crate::reserve::Reservations;
 use crate::root::{ParentCache, TreeRoot, parent};
-use crate::scan::{FileStamp, ctime_of, entry_from_stat, read_error};
+use crate::scan::{entry_from_stat, read_error};
+use crate::stamp::{FileStamp, Stamps, ctime_of};
 use crate::tree::{NodeId, TreeModel};
 use crate::{FileReadStats, FileRoundStats, attributes};
 
@@ -27,7 +28,7 @@ use crate::{FileReadStats, FileRoundStats, attributes};
 pub(super) struct RoundSender<'a, W> {
     pub(super) root: &'a TreeRoot,
     pub(super) tree: &'a mut TreeModel,
-    pub(super) stamps: &'a mut HashMap<NodeId, FileStamp>,
+    pub(super) stamps: &'a mut Stamps,
     pub(super) number: u32,
     /// Whether the container may still change the directory tree. If so, unreadable files are deferred to the
     /// next transfer round.
@@ -63,7 +64,10 @@ impl<W: Write> RoundSender<'_, W> {
     /// Sends a record that removes `path` from the target node's copy of the directory tree.
     pub(super) fn remove(&mut self, path: Vec<u8>) -> Result<(), TreeSendError> {
         if let Some((_, Some(gone))) = self.tree.remove(&path) {
-            self.stamps.remove(&gone);
+            self.stamps.swap_remove(&gone);
+        }
+        if let Some(directory) = self.tree.node(parent(&path)).and_then(|(id, _)| self.stamps.get_mut(&id)) {
+            directory.needs_listing = true;
         }
         Ok(self.out.record(&TreeRecord::Remove(Remove { path }))?)
     }

@@ -8,54 +8,15 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use rustix::fs::{AtFlags, FileType, Stat, major, minor, statat};
+use rustix::fs::{AtFlags, FileType, Stat, fstat, major, minor, statat};
 use rustix::io::Errno;
 
 use crate::error::TreeSendError;
 use crate::mapped::MappedFiles;
 use crate::root::{TreeRoot, joined, names, parent};
+use crate::stamp::{FileStamp, Stamps, size};
+use crate::suspects::Suspects;
 use crate::tree::{NodeId, PathUsage, TreeModel};
-
-/// The `stat` fields of a file when it was last sent, used to detect changes.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct FileStamp {
-    pub(super) inode: u64,
-    ctime: (i64, u64),
-    mtime: (i64, u64),
-    size: u64,
-    /// Whether the file's next change is guaranteed to update its timestamps.
-    pub(super) settled: bool,
-    /// The file transfer round in which the file was last sent.
-    pub(super) round: u32,
-    /// Bytes sent in the file's last incremental update. `None` if it has only been sent in full.
-    pub(super) resent_bytes: Option<u64>,
-    /// Bytes of the file that weren't compared with the target node's copy because the comparison stopped
-    /// early.
-    pub(super) left_bytes: u64,
-}
-
-impl FileStamp {
-    pub(super) fn of(stat: &Stat, settled: bool, round: u32) -> Self {
-        let (inode, size) = (stat.st_ino, size(stat));
-        let (ctime, mtime) = (ctime_of(stat), (stat.st_mtime, stat.st_mtime_nsec));
-        Self { inode, ctime, mtime, size, settled, round, resent_bytes: None, left_bytes: 0 }
-    }
-
-    /// Whether `stat` has the same inode, timestamps and size as the file had when it was last sent.
-    pub(super) fn matches(&self, stat: &Stat) -> bool {
-        let now = Self::of(stat, true, 0);
-        (self.inode, self.ctime, self.mtime, self.size) == (now.inode, now.ctime, now.mtime, now.size)
-    }
-}
-
-pub(super) fn size(stat: &Stat) -> u64 {
-    u64::try_from(stat.st_size).unwrap_or(0)
-}
-
-/// Returns the ctime as seconds and nanoseconds.
-pub(super) fn ctime_of(stat: &Stat) -> (i64, u64) {
-    (stat.st_ctime, stat.st_ctime_nsec)
-}
 
 /// Which files a scan for changes treats as changed even if their `stat` is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,14 +47,20 @@ pub(super) struct RoundPlan {
     pub(super) send_bytes: u64,
     /// The highest inode number in the tree.
     pub(super) highest_inode: u64,
+    /// Set if a new path is a hard link to a known file that the scan may not have visited.
+    pub(super) lacks_link_target: bool,
 }
 
 /// One metadata scan of a directory tree.
 pub(super) struct TreeScan<'a> {
     pub(super) root: &'a TreeRoot,
     pub(super) tree: &'a mut TreeModel,
-    pub(super) stamps: &'a HashMap<NodeId, FileStamp>,
-    pub(super) suspect: Recheck,
+    pub(super) stamps: &'a mut Stamps,
+    pub(super) recheck: Recheck,
+    /// `None` visits every path.
+    pub(super) suspects: Option<Suspects>,
+    /// The inodes of new paths that have several links.
+    pub(super) new_links: BTreeSet<u64>,
     pub(super) mapped: &'a MappedFiles,
     /// Whether the container may change the directory tree during the scan. If so, files that vanish are
     /// skipped.
@@ -119,48 +86,90 @@ impl TreeScan<'_> {
     pub(super) fn run(mut self) -> Result<RoundPlan, TreeSendError> {
         let stat = self.root.stat().map_err(|cause| read_error("stat", b"", cause))?;
         self.entry(Vec::new(), &stat);
+
         let mut pending = vec![Vec::new()];
         while let Some(path) = pending.pop() {
-            match self.directory(&path) {
-                Ok(children) => pending.extend(children),
-                Err(TreeSendError::Read { .. }) if self.live && !path.is_empty() => {}
+            match self.directory(&path, &mut pending) {
+                Ok(()) => {}
+                Err(TreeSendError::Read { .. }) if self.live && !path.is_empty() => self.remove_unseen(&path),
                 Err(error) => return Err(error),
             }
         }
-        self.plan.remove.extend(self.tree.unseen(self.generation).cloned());
+
         self.touch_directories();
+        let is_lacking =
+            |inode: &u64| self.tree.has_inode(*inode) && !self.plan.link_targets.contains_key(inode);
+        self.plan.lacks_link_target = self.suspects.is_some() && self.new_links.iter().any(is_lacking);
         Ok(self.plan)
     }
 
-    /// Scans the entries of a directory, and returns its subdirectories.
-    fn directory(&mut self, path: &[u8]) -> Result<Vec<Vec<u8>>, TreeSendError> {
+    /// Scans the entries of a directory, and adds its subdirectories to `pending`.
+    fn directory(&mut self, path: &[u8], pending: &mut Vec<Vec<u8>>) -> Result<(), TreeSendError> {
+        let is_unchanged = !self.plan.send.contains(path)
+            && self.stamp(path).is_some_and(|stamp| stamp.settled && !stamp.needs_listing);
+        let suspects = self.suspects.as_mut().filter(|_| is_unchanged).map(|all| all.take_children(path));
+        if suspects.as_ref().is_some_and(BTreeSet::is_empty) {
+            return Ok(());
+        }
+
         let failed = |cause| read_error("open directory", path, cause);
         let directory = self.root.directory(Path::new(OsStr::from_bytes(path))).map_err(failed)?;
-        let mut children = Vec::new();
+        if let Some(suspects) = suspects {
+            return suspects.into_iter().try_for_each(|child| self.child(&directory, child, pending));
+        }
+
         for name in names(&directory).map_err(failed)? {
             let name = name.map_err(failed)?;
-            let name = OsStr::from_bytes(name.as_bytes());
-            let path = joined(path, name);
-            let Some(stat) = self.stat_entry(&directory, name, &path)? else { continue };
-            if !self.seen.has_capacity(&path) {
-                return Err(TreeSendError::TooMany);
-            }
-            self.seen.add(&path);
-            if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
-                children.push(path.clone());
-            }
-            self.entry(path, &stat);
+            self.child(&directory, joined(path, OsStr::from_bytes(name.as_bytes())), pending)?;
         }
-        Ok(children)
+        self.remove_unseen(path);
+
+        // `touch_directories` takes this back if the entries differ.
+        let stat = fstat(&directory).map_err(failed)?;
+        if let Some(stamp) = self.stamp(path) {
+            stamp.needs_listing = !stamp.matches(&stat);
+        }
+        Ok(())
     }
 
-    fn stat_entry(
-        &self,
+    fn child(
+        &mut self,
         directory: &OwnedFd,
-        name: &OsStr,
-        path: &[u8],
-    ) -> Result<Option<Stat>, TreeSendError> {
-        split_checked(path)?;
+        path: Vec<u8>,
+        pending: &mut Vec<Vec<u8>>,
+    ) -> Result<(), TreeSendError> {
+        let Some(stat) = self.stat_entry(directory, &path)? else { return Ok(()) };
+        if !self.seen.has_capacity(&path) {
+            return Err(TreeSendError::TooMany);
+        }
+        self.seen.add(&path);
+
+        if FileType::from_raw_mode(stat.st_mode).is_dir() {
+            pending.push(path.clone());
+        }
+        self.entry(path, &stat);
+        Ok(())
+    }
+
+    fn stamp(&mut self, path: &[u8]) -> Option<&mut FileStamp> {
+        self.stamps.get_mut(&self.tree.node(path)?.0)
+    }
+
+    fn remove_unseen(&mut self, directory: &[u8]) {
+        for path in self.tree.unseen_children(directory, self.generation) {
+            self.remove(path);
+        }
+    }
+
+    fn remove(&mut self, path: Vec<u8>) {
+        if !self.plan.remove.contains(&path) {
+            self.plan.remove.extend(self.tree.descendants(&path).cloned());
+            self.plan.remove.insert(path);
+        }
+    }
+
+    fn stat_entry(&self, directory: &OwnedFd, path: &[u8]) -> Result<Option<Stat>, TreeSendError> {
+        let (_, name) = split_checked(path)?;
         match statat(directory, name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(stat) if stat.st_dev != self.root.device => {
                 Err(TreeSendError::OtherFileSystem { path: path_of(path) })
@@ -177,13 +186,20 @@ impl TreeScan<'_> {
         match self.find(&path, stat) {
             Finding::Same => return,
             Finding::Changed => {}
-            Finding::New => self.add_estimate(stat, None),
+            Finding::New => self.add_new(stat),
             Finding::Replaced => {
-                self.add_estimate(stat, None);
-                self.plan.remove.insert(path.clone());
+                self.add_new(stat);
+                self.remove(path.clone());
             }
         }
         self.plan.send.insert(path);
+    }
+
+    fn add_new(&mut self, stat: &Stat) {
+        self.add_estimate(stat, None);
+        if stat.st_nlink > 1 && !FileType::from_raw_mode(stat.st_mode).is_dir() {
+            self.new_links.insert(stat.st_ino);
+        }
     }
 
     fn find(&mut self, path: &[u8], stat: &Stat) -> Finding {
@@ -205,7 +221,7 @@ impl TreeScan<'_> {
             }
         }
         let fits = stamp.matches(stat);
-        let suspect = match self.suspect {
+        let suspect = match self.recheck {
             Recheck::Nothing => false,
             Recheck::Unsettled => !stamp.settled || self.mapped.contains(stat, path),
             Recheck::Files => !stamp.settled || kind == EntryKind::File,
@@ -236,9 +252,16 @@ impl TreeScan<'_> {
         let named = self.plan.remove.iter().chain(new).filter(|path| !path.is_empty());
         // Deduplicate: many paths share a parent.
         let touched: BTreeSet<&[u8]> = named.map(|path| parent(path)).collect();
-        let touched = touched.into_iter().filter(|path| !self.plan.remove.contains(*path));
-        let touched: Vec<_> = touched.map(<[u8]>::to_vec).collect();
-        self.plan.send.extend(touched);
+        let touched: Vec<_> = touched.into_iter().map(<[u8]>::to_vec).collect();
+
+        for path in touched {
+            if let Some(stamp) = self.stamp(&path) {
+                stamp.needs_listing = true;
+            }
+            if !self.plan.remove.contains(&path) {
+                self.plan.send.insert(path);
+            }
+        }
     }
 }
 

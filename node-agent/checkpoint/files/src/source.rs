@@ -18,7 +18,7 @@
 //! it creates links to deleted files that are still open (`link_remap`), which updates timestamps as usual.
 
 use crate::error::TreeSendError;
-use std::collections::HashMap;
+use std::collections::BTreeSet;
 use std::io;
 use std::io::Write;
 use std::path::Path;
@@ -27,13 +27,16 @@ use dray_linux::inodes::FIRST_CONTAINER_INODE;
 use nix::time::{ClockId, clock_gettime};
 
 use crate::frame::FrameWriter;
+use crate::inode_table::InodeTable;
 use crate::mapped::MappedFiles;
 use crate::record::{End, FORMAT, Start, TreeRecord};
 use crate::reserve::Reservations;
 use crate::root::{ParentCache, TreeRoot};
 use crate::round::RoundSender;
-use crate::scan::{FileStamp, Recheck, RoundPlan, TreeScan};
-use crate::tree::{NodeId, PathUsage, TreeModel};
+use crate::scan::{Recheck, RoundPlan, TreeScan};
+use crate::stamp::Stamps;
+use crate::suspects::Suspects;
+use crate::tree::{PathUsage, TreeModel};
 use crate::{FileReadStats, FileRoundStats, PendingFileChanges};
 
 /// How long after a change a file's timestamps become reliable for change detection.
@@ -54,9 +57,11 @@ pub enum TreeState {
 pub struct TreeSender {
     root: TreeRoot,
     tree: TreeModel,
-    stamps: HashMap<NodeId, FileStamp>,
+    stamps: Stamps,
     /// `None` if the files needn't keep their inode numbers.
     reservations: Option<Reservations>,
+    /// Set for a writable layer.
+    table: Option<InodeTable>,
     /// Number of scans of the directory tree so far.
     scans: u32,
     /// Number of completed file transfer rounds.
@@ -76,15 +81,20 @@ impl TreeSender {
     /// Makes the files keep their inode numbers. The receiver must do so too.
     #[must_use]
     pub fn keeping_inodes(self) -> Self {
-        Self { reservations: Some(Reservations::default()), ..self }
+        Self {
+            reservations: Some(Reservations::default()),
+            table: InodeTable::open(self.root.device),
+            ..self
+        }
     }
 
     fn of(root: TreeRoot) -> Self {
         Self {
             root,
             tree: TreeModel::default(),
-            stamps: HashMap::new(),
+            stamps: Stamps::new(),
             reservations: None,
+            table: None,
             scans: 0,
             rounds: 0,
             state: TreeState::Live,
@@ -190,7 +200,8 @@ impl TreeSender {
 
     /// Estimates what a file transfer round would send now, from file metadata only.
     pub fn pending(&mut self) -> Result<PendingFileChanges, TreeSendError> {
-        let plan = self.scan(TreeState::Live, &MappedFiles::default())?;
+        let plan =
+            self.scan(TreeState::Live, &MappedFiles::default()).inspect_err(|_| self.poisoned = true)?;
         let entries = (plan.send.len() + plan.remove.len()) as u64;
         let new_inodes = match &self.reservations {
             Some(reservations) if self.root.tmpfs => {
@@ -207,17 +218,40 @@ impl TreeSender {
     }
 
     fn scan(&mut self, state: TreeState, mapped: &MappedFiles) -> Result<RoundPlan, TreeSendError> {
-        let suspect = match (self.state, state) {
+        let suspects =
+            self.table.as_ref().and_then(|table| Suspects::find(table, &self.tree, &self.stamps, mapped));
+        let plan = self.scan_paths(state, mapped, suspects)?;
+        if plan.lacks_link_target { self.scan_paths(state, mapped, None) } else { Ok(plan) }
+    }
+
+    fn scan_paths(
+        &mut self,
+        state: TreeState,
+        mapped: &MappedFiles,
+        suspects: Option<Suspects>,
+    ) -> Result<RoundPlan, TreeSendError> {
+        let recheck = match (self.state, state) {
             // The container hasn't run since the last round.
             (TreeState::Frozen, TreeState::Frozen) => Recheck::Nothing,
             (TreeState::Live, _) | (TreeState::Frozen, TreeState::Live) if self.root.tmpfs => Recheck::Files,
             (TreeState::Live, _) | (TreeState::Frozen, TreeState::Live) => Recheck::Unsettled,
         };
         self.scans += 1;
-        let (root, tree, stamps) = (&self.root, &mut self.tree, &self.stamps);
-        let live = state == TreeState::Live;
-        let (generation, plan, seen) = (self.scans, RoundPlan::default(), PathUsage::default());
-        TreeScan { root, tree, stamps, suspect, mapped, live, generation, plan, seen }.run()
+
+        let scan = TreeScan {
+            root: &self.root,
+            tree: &mut self.tree,
+            stamps: &mut self.stamps,
+            recheck,
+            suspects,
+            new_links: BTreeSet::new(),
+            mapped,
+            live: state == TreeState::Live,
+            generation: self.scans,
+            plan: RoundPlan::default(),
+            seen: PathUsage::default(),
+        };
+        scan.run()
     }
 }
 

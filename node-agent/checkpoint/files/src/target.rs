@@ -78,6 +78,11 @@ impl TreeReceiver {
         std::mem::replace(&mut self.numbering, Numbering::Any).finish(&self.root)
     }
 
+    /// Writes out what has been received, like [`sync`].
+    pub fn sync(&self) -> io::Result<()> {
+        Ok(syncfs(self.root.fd())?)
+    }
+
     /// Limits the total disk usage of the received files to `max_bytes`.
     #[must_use]
     pub fn with_max_bytes(self, max_bytes: u64) -> Self {

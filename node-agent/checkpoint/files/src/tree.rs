@@ -6,12 +6,18 @@
 //! so a round's cost depends on the size of the changes and not of the tree.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::mem::take;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::ops::Range;
+use std::thread;
+use std::time::Duration;
 
 use prost::Message;
 use ring::digest::{Context, SHA256};
 
 use crate::blocks::BlockChecksums;
 use crate::record::{Entry, EntryKind};
+use crate::root::{joined, parent};
 
 /// Maximum number of paths in a transferred directory tree. Each takes about 300 bytes of memory.
 pub(super) const NAMES_MAX: usize = 8 << 20;
@@ -122,9 +128,29 @@ impl TreeModel {
         }
     }
 
-    /// Returns the known paths that the directory scan with sequence number `generation` didn't see.
-    pub(super) fn unseen(&self, generation: u32) -> impl Iterator<Item = &Vec<u8>> {
-        self.names.iter().filter(move |(_, name)| name.seen != generation).map(|(path, _)| path)
+    pub(super) fn paths(&self) -> impl Iterator<Item = (&[u8], NodeId)> {
+        self.names.iter().map(|(path, name)| (path.as_slice(), name.node))
+    }
+
+    /// Returns the known entries of a directory that the scan with sequence number `generation` didn't see.
+    pub(super) fn unseen_children(&self, directory: &[u8], generation: u32) -> Vec<Vec<u8>> {
+        let prefix = joined(directory, "".as_ref());
+        let mut names = self.names.range::<[u8], _>((Excluded(&*prefix), Unbounded));
+
+        let mut unseen = Vec::new();
+        while let Some((path, name)) = names.next().filter(|(path, _)| path.starts_with(&prefix)) {
+            if parent(path) != directory {
+                names = self.names.range(beneath(parent(path)).end..);
+            } else if name.seen != generation {
+                unseen.push(path.clone());
+            }
+        }
+        unseen
+    }
+
+    /// Returns the known paths beneath a directory other than the root.
+    pub(super) fn descendants(&self, directory: &[u8]) -> impl Iterator<Item = &Vec<u8>> {
+        self.names.range(beneath(directory)).map(|(path, _)| path)
     }
 
     /// Creates or updates the modeled inode for the file `entry`. `blocks` are the checksums of its resulting
@@ -208,7 +234,7 @@ impl TreeModel {
         let id = self.names.get(path)?.node;
         let node = self.nodes.get_mut(&id)?;
         self.sum = self.sum.wrapping_sub(node_digest(id, node));
-        let blocks = std::mem::take(&mut node.blocks);
+        let blocks = take(&mut node.blocks);
         self.sum = self.sum.wrapping_add(node_digest(id, node));
         Some(blocks)
     }
@@ -219,12 +245,32 @@ impl TreeModel {
     }
 }
 
+impl Drop for TreeModel {
+    /// A transfer ends in the freeze, where freeing a large model would take a CPU for too long.
+    fn drop(&mut self) {
+        const LARGE: usize = 1000;
+        const DELAY: Duration = Duration::from_secs(1);
+
+        if self.names.len() > LARGE {
+            let contents = (take(&mut self.names), take(&mut self.nodes));
+            let _detached = thread::Builder::new().name("drop".into()).spawn(move || {
+                thread::sleep(DELAY);
+                drop(contents);
+            });
+        }
+    }
+}
+
 impl Node {
     /// Whether the metadata in `entry` can be applied to this inode in place. Otherwise the file must be
     /// recreated.
     pub(super) fn is_compatible(&self, entry: &Entry) -> bool {
         self.kind == entry.kind() && self.immutable_digest == entry_immutable_digest(entry)
     }
+}
+
+fn beneath(directory: &[u8]) -> Range<Vec<u8>> {
+    [directory, b"/"].concat()..[directory, &[b'/' + 1]].concat()
 }
 
 fn entry_metadata_digest(entry: &Entry) -> u128 {

@@ -1,0 +1,57 @@
+//! Narrows a scan of a large tree down to the paths that may have changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::inode_table::InodeTable;
+use crate::mapped::MappedFiles;
+use crate::root::parent;
+use crate::stamp::Stamps;
+use crate::tree::TreeModel;
+
+/// The known paths that a scan must visit, and their ancestors, by directory.
+#[derive(Debug, Default)]
+pub(super) struct Suspects(BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>>);
+
+impl Suspects {
+    /// Returns `None` if the table can't be read.
+    pub(super) fn find(
+        table: &InodeTable,
+        tree: &TreeModel,
+        stamps: &Stamps,
+        mapped: &MappedFiles,
+    ) -> Option<Self> {
+        let mut nodes = Vec::new();
+        table.read(|ext4| {
+            for (id, stamp) in stamps {
+                let is_quiet = stamp.settled
+                    && !stamp.needs_listing
+                    && ext4.change_time(stamp.inode) == Some(stamp.ctime);
+                if !is_quiet || mapped.has_inode(stamp.inode) {
+                    nodes.push(*id);
+                }
+            }
+        })?;
+        nodes.sort_unstable();
+
+        let mut suspects = Self::default();
+        if nodes.is_empty() && !mapped.has_names() {
+            return Some(suspects);
+        }
+        for (path, id) in tree.paths() {
+            if nodes.binary_search(&id).is_ok() || mapped.has_name(path) {
+                suspects.add(path);
+            }
+        }
+        Some(suspects)
+    }
+
+    pub(super) fn take_children(&mut self, directory: &[u8]) -> BTreeSet<Vec<u8>> {
+        self.0.remove(directory).unwrap_or_default()
+    }
+
+    fn add(&mut self, mut path: &[u8]) {
+        while !path.is_empty() && self.0.entry(parent(path).to_vec()).or_default().insert(path.to_vec()) {
+            path = parent(path);
+        }
+    }
+}
