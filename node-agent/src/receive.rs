@@ -24,6 +24,7 @@ mod store;
 mod stream;
 mod unpack;
 mod volumes;
+mod warm_up;
 
 pub(crate) use fetch::fetch;
 pub(crate) use filesystems::{mounts_to_take, why_devices_change};

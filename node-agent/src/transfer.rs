@@ -22,8 +22,8 @@ mod page_stream;
 mod progress;
 
 pub(crate) use archive::{
-    Archive, ArchivePart, ArchiveReader, ArchiveWriter, METADATA_ARCHIVE, PRE_RESTORE_ARCHIVE,
-    SidecarMetadata, TaskMetadata, TreeChecksums,
+    Archive, ArchivePart, ArchiveReader, ArchiveWriter, METADATA_ARCHIVE, PAGE_CACHE_BYTES_MAX,
+    PRE_RESTORE_ARCHIVE, PageCache, SidecarMetadata, TaskMetadata, TreeChecksums,
 };
 pub(crate) use coding::{Pages, decode, decompress, encode, ranges, runs};
 pub(crate) use memfds::{announce_memfd, announced_memfd};

@@ -14,6 +14,7 @@ pub(crate) mod fill;
 use crate::files::PathContext as _;
 use crate::machine::{Machine, any_loop_minor, private_dir};
 use anyhow::{Context as _, Result, bail, ensure};
+use container_checkpoint::watches::watched_devices;
 use container_runtime::{Mount, bind_exclusive, remove_tree};
 use container_volume as volume;
 use container_volume::{AttachError, GrowError, LoopDevice, MountError, Provisioning, VolumeIoError};
@@ -21,6 +22,7 @@ use dray_model::VolumeDir;
 use dray_model::assignment::{TaskAssignment, VolumeAssignment};
 use dray_model::ids::InstanceId;
 use dray_model::spec::VolumeMount;
+use rustix::fs::{major, minor, stat};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
@@ -148,6 +150,17 @@ pub(crate) fn attach_volume(image: &Path, minor: u32) -> Result<LoopDevice, Atta
         Err(AttachError::Taken { .. }) => LoopDevice::ensure_at(image, any_loop_minor()),
         attached => attached,
     }
+}
+
+/// Whether processes may notice that files in a mounted volume are opened, by an inotify watch or a lease.
+pub(crate) fn notices_opens(pids: &[i32], mount_point: &Path) -> bool {
+    let (Ok(root), Ok(locks)) = (stat(mount_point), std::fs::read_to_string("/proc/locks")) else {
+        return true;
+    };
+    let device = format!(" {:02x}:{:02x}:", major(root.st_dev), minor(root.st_dev));
+
+    watched_devices(pids).contains(&root.st_dev)
+        || locks.lines().any(|lock| lock.contains("LEASE") && lock.contains(&device))
 }
 
 /// Parses the name of a volume's directory.

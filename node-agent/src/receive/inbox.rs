@@ -19,7 +19,8 @@ use crate::instance::trees;
 use crate::machine::Machine;
 use crate::rpc::{ResponseSender, chunk_writer};
 use crate::transfer::{
-    ARCHIVE_QUEUE_CAPACITY, Archive, ArchivePart, ArchiveReader, TaskMetadata, TreeChecksums, payload,
+    ARCHIVE_QUEUE_CAPACITY, Archive, ArchivePart, ArchiveReader, PageCache, TaskMetadata, TreeChecksums,
+    payload,
 };
 use anyhow::{Context as _, Result, bail, ensure};
 use container_checkpoint::files::sync;
@@ -49,6 +50,7 @@ pub(crate) struct Inbox {
     files: IncomingFilesystems,
     metadata: Option<TaskMetadata>,
     checksums: Option<TreeChecksums>,
+    page_cache: PageCache,
     page_writer: Option<PageWriter>,
     pub(super) pre_restore: PreRestore,
     /// Whether the task still runs, so that nobody waits for the transfer.
@@ -63,6 +65,7 @@ pub(crate) struct ReceivedTask {
     /// The task's memory that was sent as separate pages, by container index. Empty if the CRIU images
     /// contain all memory.
     pub(crate) memory: BTreeMap<u32, SealedStore>,
+    pub(super) page_cache: PageCache,
     pub(super) pre_restore: PreRestore,
 }
 
@@ -78,6 +81,7 @@ impl Inbox {
             files,
             metadata: None,
             checksums: None,
+            page_cache: PageCache::new(),
             page_writer: None,
             is_precopy: false,
             flushing: None,
@@ -180,6 +184,7 @@ impl Inbox {
             match unpacking.join().await? {
                 UnpackedArchive::Metadata(metadata) => self.metadata = Some(metadata),
                 UnpackedArchive::Checksums(list) => self.checksums = Some(list),
+                UnpackedArchive::PageCache(cache) => self.page_cache = cache,
                 UnpackedArchive::Files(files) => drop(self.files.destinations.insert(archive, files)),
             }
         }
@@ -249,7 +254,7 @@ impl Inbox {
         self.target.lifecycle.workers.spawn(&self.incoming.id, move || drop(files));
         self.target.machine.failpoint("target-sealed").await?;
         let metadata = self.metadata.context("the migration source sent no task metadata")?;
-        Ok(ReceivedTask { metadata, memory, pre_restore: self.pre_restore })
+        Ok(ReceivedTask { metadata, memory, page_cache: self.page_cache, pre_restore: self.pre_restore })
     }
 }
 

@@ -16,6 +16,7 @@ use super::requirements::check_requirements;
 use super::restore::PreparedRestore;
 use super::stream::{SourceFailed, read_start, receive_all, respond};
 use super::unpack::IncomingTask;
+use super::warm_up::warm_up_after_commit;
 use crate::clock::Stopwatch;
 use crate::handle::{IncomingMigration, NodeMessage};
 use crate::instance::TaskDemand;
@@ -168,9 +169,10 @@ async fn receive_and_restore(
     inbox.pre_restore.allow(incoming.migration.clone(), requests.pages);
 
     let mut clock = Stopwatch::start(Side::Target);
-    let received = receive_all(inbox, ready, requests.messages, responses, &mut clock).await?;
+    let mut received = receive_all(inbox, ready, requests.messages, responses, &mut clock).await?;
     respond(responses, migrate_response::Message::Received(true)).await;
     target.machine.failpoint("target-received").await?;
+    warm_up_after_commit(target, &incoming.migration, std::mem::take(&mut received.page_cache));
     ready.restore(received, &mut clock).await?;
     target.machine.failpoint("target-restored").await?;
     let take_over = crate::floating_ips::take_over(&target.machine, &incoming.migration);

@@ -84,7 +84,7 @@ pub(super) fn check_grown_memory(machine: &Machine, needed: u64) -> Result<()> {
 }
 
 /// Returns how much is left of the combined memory limit of this node's tasks.
-fn free_task_memory(machine: &Machine) -> Result<u64> {
+pub(super) fn free_task_memory(machine: &Machine) -> Result<u64> {
     let limit_bytes = machine.about.capacity.memory_bytes.min(machine.limits.memory_bytes);
     let usage = machine.cgroups.cgroup().usage()?;
 

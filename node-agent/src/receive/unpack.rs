@@ -6,7 +6,7 @@ use crate::instance::{
     InstanceContainer, dump_dir, dump_free_bytes, list_containers, log_dir, previous_log_dir, recreate_dir,
 };
 use crate::machine::Machine;
-use crate::transfer::{Archive, ArchiveReader, TaskMetadata, TreeChecksums};
+use crate::transfer::{Archive, ArchiveReader, PAGE_CACHE_BYTES_MAX, PageCache, TaskMetadata, TreeChecksums};
 use agent_core::identity::FileIdentity;
 use anyhow::{Context as _, Result, bail, ensure};
 use container_checkpoint::criu::image::remap_host_ids;
@@ -35,6 +35,7 @@ const CHECKSUMS_BYTES_MAX: u64 = 256 << 20;
 pub(crate) enum UnpackedArchive {
     Metadata(TaskMetadata),
     Checksums(TreeChecksums),
+    PageCache(PageCache),
     /// Files were written. Holds their destination, which the next pre-copy round reuses.
     Files(ArchiveDestination),
 }
@@ -95,6 +96,12 @@ pub(crate) fn unpack_round(
         let list = serde_json::from_reader(std::io::BufReader::new(reader.take(CHECKSUMS_BYTES_MAX)));
         return Ok(UnpackedArchive::Checksums(list.context("failed to parse the source's checksums")?));
     }
+    if *archive == Archive::PageCache {
+        let cache = serde_json::from_reader(std::io::BufReader::new(reader.take(PAGE_CACHE_BYTES_MAX)));
+        return Ok(UnpackedArchive::PageCache(
+            cache.context("failed to parse the source's list of cached files")?,
+        ));
+    }
     machine.failpoint_blocking("target-unpacking")?;
     let mut files = match files {
         Some(files) => files,
@@ -127,6 +134,7 @@ pub(crate) fn unpack_round(
         Archive::PreviousLog => ensure_regular_files(&previous_log_dir(machine, id))?,
         Archive::Metadata
         | Archive::Checksums
+        | Archive::PageCache
         | Archive::Files
         | Archive::Blocks(_)
         | Archive::Sidecar(..) => {}
@@ -166,6 +174,7 @@ fn allowed(
         Archive::Blocks(_) => (TreePurpose::Data, vec![(0, u32::MAX)]),
         Archive::Metadata
         | Archive::Checksums
+        | Archive::PageCache
         | Archive::Checkpoint
         | Archive::Log
         | Archive::PreviousLog
@@ -182,6 +191,7 @@ fn size_limit(machine: &Machine, needs: &TargetRequirements, archive: &Archive) 
     Ok(match archive {
         Archive::Metadata => METADATA_BYTES_MAX,
         Archive::Checksums => CHECKSUMS_BYTES_MAX,
+        Archive::PageCache => PAGE_CACHE_BYTES_MAX,
         Archive::Checkpoint => max_transfer_bytes(needs.memory_bytes).min(dump_free_bytes(machine)?),
         Archive::Tmpfs(_) => max_transfer_bytes(needs.memory_bytes),
         Archive::Files | Archive::Log | Archive::PreviousLog | Archive::Blocks(_) | Archive::Sidecar(..) => {
@@ -248,7 +258,9 @@ fn shift_owner(path: &Path, from: u32, to: u32) -> Result<Metadata> {
 /// Returns the empty directory to unpack an archive into, which is where the restore expects the files.
 fn empty_dir(machine: &Machine, id: &InstanceContainer, archive: &Archive) -> Result<PathBuf> {
     let dir = match archive {
-        Archive::Metadata | Archive::Checksums | Archive::Checkpoint => dump_dir(machine, id),
+        Archive::Metadata | Archive::Checksums | Archive::PageCache | Archive::Checkpoint => {
+            dump_dir(machine, id)
+        }
         // The shim opens its log only after the transfer completes.
         Archive::Log => log_dir(machine, id),
         Archive::PreviousLog => previous_log_dir(machine, id),

@@ -261,6 +261,9 @@ impl Precopy {
             sent => sent?,
         }
         self.trees.send_while(&should_continue)?;
+        if number == 1 && migration.is_some() {
+            self.trees.send_page_cache(&should_continue)?;
+        }
         // Wait until the target has stored the pages that were sent on the parallel streams.
         self.stream.outbox.block_on(self.stream.flush(number))??;
         let late_at = Some(until).filter(|_| self.converge.cancels_on_timeout());

@@ -99,6 +99,10 @@ impl FileSender {
         self.send_some(&|_| true, should_continue)
     }
 
+    pub(super) fn send_page_cache(&self, should_continue: &dyn Fn() -> bool) -> Result<()> {
+        self.volumes.send_page_cache(&self.outbox, &self.pids()?, should_continue)
+    }
+
     /// Sends changes to the containers' log files while `should_continue` returns true.
     pub(super) fn send_logs(&mut self, should_continue: &dyn Fn() -> bool) -> Result<()> {
         self.send_some(&Archive::is_log, should_continue)

@@ -7,17 +7,18 @@
 
 use super::migration::OutgoingTransfer;
 use super::stream::MigrationStream;
-use crate::instance::volumes;
+use crate::instance::{notices_opens, volumes};
 use crate::machine::volume_links::{SenderGuard, unshared};
 use crate::rpc::chunk_reader;
-use crate::transfer::{Archive, Outbox, OutboxItem, TreeChecksums};
+use crate::transfer::{Archive, Outbox, OutboxItem, PAGE_CACHE_BYTES_MAX, PageCache, TreeChecksums};
 use anyhow::{Context as _, Result, bail};
 use container_checkpoint::Checksums;
 use container_checkpoint::watches::watched_devices;
-use container_volume::{VolumeFreezeGuard, compared_bytes, freeze};
+use container_volume::{VolumeFreezeGuard, compared_bytes, freeze, list_cached};
 use dray_model::assignment::VolumeAction;
 use dray_proto::internal::MigrateVolume;
 use dray_proto::internal::migrate_request::Message;
+use std::io::Write as _;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -27,6 +28,9 @@ use tokio::task::{JoinHandle, spawn_blocking};
 /// its disk image fails, and the polling interval.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
 const DISCARD_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Bounds the search for cached files.
+const CACHE_LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Volumes that are being frozen in the background. Dropping this thaws them.
 pub(super) type FreezingVolumes = JoinHandle<Result<Vec<VolumeFreezeGuard>>>;
@@ -117,6 +121,37 @@ impl VolumeSender {
             writer.finish()?;
         }
         Ok(())
+    }
+
+    /// Tells the target what is cached of the volumes, unless the processes would notice their files being opened.
+    pub(super) fn send_page_cache(
+        &self,
+        outbox: &Outbox,
+        pids: &[i32],
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<()> {
+        if self.0.is_empty() {
+            return Ok(());
+        }
+
+        let started = Instant::now();
+        let has_time = || should_continue() && started.elapsed() < CACHE_LISTING_TIMEOUT;
+        let mut cache = PageCache::new();
+        for volume in &self.0 {
+            if let Archive::Blocks(name) = &volume.archive
+                && !notices_opens(pids, &volume.mount_point)
+            {
+                cache.insert(name.clone(), list_cached(&volume.mount_point, &has_time).unwrap_or_default());
+            }
+        }
+
+        let json = serde_json::to_vec(&cache)?;
+        if json.len() as u64 >= PAGE_CACHE_BYTES_MAX {
+            return Ok(());
+        }
+        let mut writer = outbox.archive(Archive::PageCache.to_string());
+        writer.write_all(&json)?;
+        writer.finish()
     }
 
     /// Returns whether any of the given processes has an inotify watch in a volume.

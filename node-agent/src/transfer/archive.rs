@@ -51,6 +51,12 @@ pub(crate) struct SidecarMetadata {
 /// each.
 pub(crate) type TreeChecksums = BTreeMap<String, container_checkpoint::Checksums>;
 
+/// What the source has cached of each of a task's volumes.
+pub(crate) type PageCache = BTreeMap<String, container_volume::CachedFiles>;
+
+/// The source leaves out a larger [`PageCache`].
+pub(crate) const PAGE_CACHE_BYTES_MAX: u64 = 16 << 20;
+
 /// Name of the migration archive that holds the [`TaskMetadata`]. It is the first archive sent after the task
 /// is frozen.
 pub(crate) const METADATA_ARCHIVE: &str = "note";
@@ -69,6 +75,8 @@ pub(crate) enum Archive {
     /// The checksums of the task's files and volumes ([`TreeChecksums`]), as JSON. Sent only with
     /// `verify: contents`.
     Checksums,
+    /// A [`PageCache`], as JSON.
+    PageCache,
     /// The CRIU images.
     Checkpoint,
     /// The writable layer of the container's root filesystem.
@@ -130,6 +138,7 @@ impl fmt::Display for Archive {
         match self {
             Archive::Metadata => f.write_str(METADATA_ARCHIVE),
             Archive::Checksums => f.write_str("checksums"),
+            Archive::PageCache => f.write_str("page cache"),
             Archive::Checkpoint => f.write_str(CHECKPOINT_ARCHIVE),
             Archive::Files => f.write_str("files"),
             Archive::Log => f.write_str("log"),
@@ -156,6 +165,7 @@ impl std::str::FromStr for Archive {
             None if name == METADATA_ARCHIVE => Ok(Archive::Metadata),
             None if name == CHECKPOINT_ARCHIVE => Ok(Archive::Checkpoint),
             None if name == "checksums" => Ok(Archive::Checksums),
+            None if name == "page cache" => Ok(Archive::PageCache),
             None if name == "files" => Ok(Archive::Files),
             None if name == "log" => Ok(Archive::Log),
             None if name == "previous log" => Ok(Archive::PreviousLog),

@@ -39,6 +39,7 @@ mod layer;
 mod link;
 mod loop_device;
 mod mount;
+mod page_cache;
 mod replica;
 mod replica_files;
 mod source;
@@ -65,6 +66,7 @@ pub use mount::{
     FilesystemUsage, LOOP_MAJOR, MountError, Provisioning, VolumeFreezeGuard, freeze, mount, mount_device,
     sync, thaw, unmount, usage,
 };
+pub use page_cache::{CachedFiles, list_cached, read_into_cache};
 pub use replica::{LocalReplica, ReceivedRound, VolumeReplicaError, recover_replica};
 pub use source::{BlockSender, SendError};
 pub use stream::StreamError;

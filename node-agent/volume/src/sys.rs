@@ -1,10 +1,11 @@
-//! System calls without a safe binding: the ioctls of loop devices and file systems.
+//! System calls without a safe binding: mostly the ioctls of loop devices and file systems.
 
 #![expect(unsafe_code, reason = "these ioctls have no safe binding")]
 
 use std::ffi::{c_int, c_void};
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::ptr::{null_mut, without_provenance_mut};
 
@@ -140,6 +141,31 @@ pub(crate) fn thaw(dir: &File) -> Result<()> {
 pub(crate) fn resize_ext4(dir: &File, mut blocks: u64) -> Result<()> {
     // SAFETY: EXT4_IOC_RESIZE_FS reads a u64, which lives through the call.
     unsafe { ioctl(dir, opcode::write::<u64>(b'f', 16), (&raw mut blocks).cast()) }.map(drop)
+}
+
+/// Returns a byte for each of a file's `pages`, whose lowest bit is set if the page is cached (mincore(2)).
+pub(crate) fn resident_pages(file: &File, pages: Range<usize>) -> io::Result<Vec<u8>> {
+    const PAGE_BYTES: usize = 4096;
+
+    let offset = i64::try_from(pages.start * PAGE_BYTES).map_err(io::Error::other)?;
+    let length = pages.len() * PAGE_BYTES;
+    let mut resident = vec![0; pages.len()];
+
+    // SAFETY: the kernel chooses an unused address, which is never accessed. `resident` has a byte for each page.
+    unsafe {
+        let start =
+            libc::mmap(null_mut(), length, libc::PROT_NONE, libc::MAP_PRIVATE, file.as_raw_fd(), offset);
+        if start == libc::MAP_FAILED {
+            return Err(io::Error::last_os_error());
+        }
+        let result = if libc::mincore(start, length, resident.as_mut_ptr()) == 0 {
+            Ok(resident)
+        } else {
+            Err(io::Error::last_os_error())
+        };
+        libc::munmap(start, length);
+        result
+    }
 }
 
 /// Calls ioctl(2) on `file`.

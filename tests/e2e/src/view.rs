@@ -219,6 +219,8 @@ pub struct PreCopyRound {
 /// What a migration has sent.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub struct SentBytes {
+    /// Files and volumes.
+    pub files: u64,
     /// CRIU's images.
     pub checkpoint: u64,
 }

@@ -69,6 +69,23 @@ impl NodePaths {
 }
 
 impl Cluster {
+    /// Returns how much all agents have read from disks.
+    pub fn disk_read_bytes(&self) -> Result<u64> {
+        let mut sum = 0;
+        for node in self.node_names() {
+            let counters = std::fs::read_to_string(format!("/proc/{}/io", self.pid(&node)?))?;
+            let bytes = counters.lines().find_map(|line| line.strip_prefix("read_bytes: "));
+            sum += bytes.context("the kernel has no I/O accounting")?.parse::<u64>()?;
+        }
+        Ok(sum)
+    }
+
+    /// Returns the disk space that volumes and their copies take on a node.
+    pub fn stored_volume_bytes(&self, node: &str) -> Result<u64> {
+        let script = format!("du -sxB1 {}/volumes | cut -f1", self.data_dir(node)?.display());
+        Ok(self.sh(node, &script)?.trim().parse()?)
+    }
+
     /// Dumps each node's forwarding state: the bridge and VXLAN FDBs, and the neighbor table.
     pub fn forwarding_tables(&self) -> Result<String> {
         let commands: [&[&str]; 2] = [&["bridge", "-statistics", "fdb"], &["ip", "neighbour"]];

@@ -24,7 +24,7 @@ fn replica_is_neither_sent_nor_read_again() -> Result<()> {
         start(cluster, SLOW, 2)?;
         wait_for_snapshot(cluster)?;
         wait_for_snapshot(cluster)?;
-        let read_before = read_bytes(cluster)?;
+        let read_before = cluster.disk_read_bytes()?;
 
         // The second failure comes after the target has mounted its copy.
         for point in [FaultPoint::SourceConverged, FaultPoint::TargetRestored] {
@@ -40,8 +40,9 @@ fn replica_is_neither_sent_nor_read_again() -> Result<()> {
             expect_sent(&migrate(cluster, "state")?, DATA_BYTES / 8)?;
             wait_for_snapshot(cluster)?;
         }
-        let read = read_bytes(cluster)? - read_before;
-        ensure!(read < DATA_BYTES, "the agents have read {read} bytes");
+        let read = cluster.disk_read_bytes()? - read_before;
+        // The two targets have warmed up their page caches.
+        ensure!(read < 3 * DATA_BYTES, "the agents have read {read} bytes");
 
         expect_sent(&migrate(cluster, "contents")?, DATA_BYTES / 8)?;
         wait_for_self_checks(cluster, 1)?;
@@ -58,11 +59,7 @@ fn interrupted_copy_resumes_and_the_way_back_is_cheap() -> Result<()> {
         let name = cluster.migrate_with(TASK, &target, &["--bandwidth", "30Mi"])?;
         let pause = cluster.failpoint(&source, FaultPoint::SourceConverged, FaultAction::Pause)?;
         wait::until_ok("most of the volumes to arrive", WAIT_TIMEOUT, || {
-            let usage = cluster.sh(
-                &target,
-                &format!("du -sB1 {}/volumes | cut -f1", cluster.data_dir(&target)?.display()),
-            )?;
-            ensure!(usage.trim().parse::<u64>()? > DATA_BYTES * 3 / 4);
+            ensure!(cluster.stored_volume_bytes(&target)? > DATA_BYTES * 3 / 4);
             Ok(())
         })?;
         cluster.restart(&target)?;
@@ -78,6 +75,16 @@ fn interrupted_copy_resumes_and_the_way_back_is_cheap() -> Result<()> {
         expect_sent(&migrate(cluster, "contents")?, DATA_BYTES / 8)?;
         wait_for_self_checks(cluster, 1)?;
         cluster.audit()
+    })
+}
+
+#[test]
+fn target_caches_what_the_source_had_cached() -> Result<()> {
+    with_cluster("warm", TWO_NODES, |cluster| {
+        let volume = json!({ "name": "data", "mountPath": "/data", "size": "128Mi" });
+        start_with(cluster, include_str!("cached.py"), json!({}), json!([volume]))?;
+        ensure!(migrate(cluster, "contents")?.phase == "cleaned");
+        wait_for_self_checks(cluster, 1)
     })
 }
 
@@ -138,17 +145,4 @@ fn wait_for_snapshot(cluster: &Cluster) -> Result<()> {
         ensure!(Some(snapshot_time(cluster)?) != before);
         Ok(())
     })
-}
-
-/// Returns how much both agents have read from disks.
-fn read_bytes(cluster: &Cluster) -> Result<u64> {
-    let of = |node: &String| {
-        let counters = std::fs::read_to_string(format!("/proc/{}/io", cluster.pid(node)?))?;
-        Ok(counters
-            .lines()
-            .find_map(|line| line.strip_prefix("read_bytes: "))
-            .context("no I/O accounting")?
-            .parse::<u64>()?)
-    };
-    cluster.node_names().iter().map(of).sum()
 }

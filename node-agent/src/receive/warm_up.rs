@@ -1,0 +1,80 @@
+//! Reads into the page cache what the source had cached of a migrated task's volumes.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use container_volume::read_into_cache;
+use dray_model::assignment::{MigrationAssignment, TaskAssignment};
+use dray_model::sandbox::IoLimits;
+
+use super::MigrationTarget;
+use super::requirements::free_task_memory;
+use crate::instance::{notices_opens, volumes};
+use crate::transfer::PageCache;
+
+/// Leaves the disk and the CPUs to the requests that have waited through the freeze.
+const START_DELAY: Duration = Duration::from_millis(50);
+
+/// Works in the background, and does nothing if the migration is aborted.
+pub(super) fn warm_up_after_commit(
+    target: &MigrationTarget,
+    migration: &MigrationAssignment,
+    cache: PageCache,
+) {
+    // Both reading the agent's pages and writing them back would bypass the limits.
+    let has_io_limits =
+        migration.task.template.containers.iter().any(|one| one.io_limits != IoLimits::default());
+    if cache.is_empty() || has_io_limits {
+        return;
+    }
+    let target = target.clone();
+    let id = migration.task.instance();
+    let migration = migration.migration;
+
+    tokio::spawn(async move {
+        let mut assignment = target.node.watch_assignment();
+        while target.node.task(&id).is_err() && assignment.borrow().migrations.contains_key(&migration) {
+            if assignment.changed().await.is_err() {
+                return;
+            }
+        }
+        tokio::time::sleep(START_DELAY).await;
+
+        let Ok(task) = target.node.task(&id) else { return };
+        target.lifecycle.workers.clone().spawn(&id, move || {
+            if let Err(error) = warm_up(&target, &task, &cache) {
+                tracing::warn!(instance = %task.instance(), "failed to warm up the page cache: {error:#}");
+            }
+        });
+    });
+}
+
+fn warm_up(target: &MigrationTarget, task: &TaskAssignment, cache: &PageCache) -> Result<()> {
+    let id = &task.instance();
+    let freezer = target.machine.freezer(id)?;
+
+    // The pages are charged to the agent, so the task's limits don't bound them.
+    let limits = task.template.containers.iter().map(|container| container.resources.limits.memory);
+    let limit_bytes =
+        limits.map(|limit| limit.map_or(u64::MAX, |bytes| bytes.0)).fold(0, u64::saturating_add);
+    let limit_bytes = limit_bytes.min(free_task_memory(&target.machine)?);
+
+    let mut read_bytes = 0;
+    let mut may_read = |bytes| {
+        read_bytes += bytes;
+        // The instance's removal waits for this thread.
+        read_bytes <= limit_bytes
+            && target.node.task(id).is_ok()
+            && freezer.pids().is_ok_and(|pids| !pids.is_empty())
+    };
+
+    for (name, volume) in volumes(&target.machine, id)? {
+        if let Some(files) = cache.get(&name)
+            && !notices_opens(&freezer.pids()?, &volume.mount_point())
+        {
+            read_into_cache(&volume.mount_point(), files, &mut may_read)?;
+        }
+    }
+    tracing::info!(instance = %id, read_bytes, "warmed up the page cache");
+    Ok(())
+}

@@ -1,0 +1,135 @@
+//! Lists what is cached of a volume's files, so that another node can read the same into its page cache.
+//!
+//! Both are hints: whatever can't be opened is skipped. Access times stay as they are.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, openat2, sendfile};
+
+use crate::blocks::BLOCK_BYTES;
+use crate::mount::{MountError, open_volume};
+use crate::sys;
+
+/// A part of a file counts as cached if a quarter of its pages are. Small reads would take longer.
+const PART_PAGES: usize = 64;
+/// How much of a file is examined at once, and how much is read at once.
+const WINDOW_PAGES: usize = 1 << 16;
+const READ_BYTES: usize = 2 << 20;
+/// Bounds a listing's memory.
+const LISTING_BYTES_MAX: usize = 4 << 20;
+
+/// Byte ranges, by the path in the volume.
+pub type CachedFiles = BTreeMap<String, Vec<Range<u64>>>;
+
+/// Lists the cached parts of the files in the volume at `dir`, while `should_continue` returns true.
+pub fn list_cached(dir: &Path, should_continue: &dyn Fn() -> bool) -> Result<CachedFiles, MountError> {
+    let (root, _) = open_volume(dir)?;
+    let mut cached = CachedFiles::new();
+    let mut listing_bytes = 0;
+
+    let mut pending = vec![".".to_owned()];
+    while let Some(path) = pending.pop().filter(|_| should_continue()) {
+        // A file whose name isn't cached has hardly been used.
+        let Ok((file, metadata)) = open(&root, &path, ResolveFlags::CACHED) else { continue };
+
+        if metadata.is_dir() {
+            for name in names(file) {
+                listing_bytes += path.len() + name.len() + size_of::<String>();
+                if listing_bytes > LISTING_BYTES_MAX {
+                    break;
+                }
+                pending.push(format!("{path}/{name}"));
+            }
+        } else if let Ok(ranges) = cached_ranges(&file, metadata.len(), should_continue)
+            && !ranges.is_empty()
+        {
+            cached.insert(path, ranges);
+        }
+    }
+    Ok(cached)
+}
+
+/// Reads parts of the files in the volume at `dir`, while `may_read` allows a further number of bytes.
+pub fn read_into_cache(
+    dir: &Path,
+    files: &CachedFiles,
+    may_read: &mut dyn FnMut(u64) -> bool,
+) -> io::Result<()> {
+    let (root, _) = open_volume(dir).map_err(io::Error::other)?;
+    let sink = File::options().write(true).open("/dev/null")?;
+
+    for (path, ranges) in files {
+        if !may_read(BLOCK_BYTES) {
+            break;
+        }
+        let Ok((file, metadata)) = open(&root, path, ResolveFlags::empty()) else { continue };
+        // A shorter read costs about as much, and a listing has none.
+        let least_bytes = metadata.len().min(PART_PAGES as u64 * BLOCK_BYTES);
+
+        for range in ranges {
+            for mut offset in range.clone().step_by(READ_BYTES) {
+                let bytes = usize::try_from(range.end - offset).unwrap_or(READ_BYTES).min(READ_BYTES);
+                if !may_read(least_bytes.max(bytes as u64)) {
+                    return Ok(());
+                }
+                // Unlike readahead(2), this waits, so the task's own reads find a short queue.
+                if !matches!(sendfile(&sink, &file, Some(&mut offset), bytes), Ok(1..)) {
+                    break;
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Opens a regular file or a directory. Opening a FIFO would wake its other end.
+fn open(root: &File, path: &str, resolve: ResolveFlags) -> io::Result<(File, std::fs::Metadata)> {
+    let resolve = resolve | ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+    let pinned = File::from(openat2(root, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve)?);
+    let metadata = pinned.metadata()?;
+    if !metadata.is_file() && !metadata.is_dir() {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
+
+    let link = format!("/proc/self/fd/{}", pinned.as_raw_fd());
+    Ok((File::options().read(true).custom_flags(libc::O_NOATIME | libc::O_NONBLOCK).open(link)?, metadata))
+}
+
+fn names(directory: File) -> impl Iterator<Item = String> {
+    let entries = Dir::new(directory).into_iter().flatten().map_while(Result::ok);
+    entries
+        .filter_map(|entry| entry.file_name().to_owned().into_string().ok())
+        .filter(|name| name != "." && name != "..")
+}
+
+fn cached_ranges(
+    file: &File,
+    size_bytes: u64,
+    should_continue: &dyn Fn() -> bool,
+) -> io::Result<Vec<Range<u64>>> {
+    let pages = usize::try_from(size_bytes.div_ceil(BLOCK_BYTES)).map_err(io::Error::other)?;
+
+    let mut ranges: Vec<Range<u64>> = Vec::new();
+    let mut end = 0;
+    for first in (0..pages).step_by(WINDOW_PAGES).take_while(|_| should_continue()) {
+        for part in sys::resident_pages(file, first..pages.min(first + WINDOW_PAGES))?.chunks(PART_PAGES) {
+            let start = end;
+            end += part.len() as u64 * BLOCK_BYTES;
+            if 4 * part.iter().filter(|page| **page & 1 != 0).count() < part.len() {
+                continue;
+            }
+
+            match ranges.last_mut() {
+                Some(last) if last.end == start => last.end = end,
+                _ => ranges.push(start..end),
+            }
+        }
+    }
+    Ok(ranges)
+}
