@@ -354,7 +354,7 @@ fn draining(tasks: Vec<(&'static str, wire::TaskPhase)>, can_migrate: bool) -> S
     let migrating = running.iter().filter(|_| can_migrate).map(|(id, _)| (*id).to_owned()).collect();
     let why = |id: &str| wire::BlockedTask { task: id.into(), reason: "it never moves".into() };
     let blocked = running.iter().filter(|_| !can_migrate).map(|(id, _)| why(id)).collect();
-    let plan = wire::DrainNodeResponse { node: None, migrating, blocked, fallbacks: Vec::new() };
+    let plan = wire::DrainNodeResponse { migrating, blocked, ..Default::default() };
     let there = |(id, phase): &(&str, wire::TaskPhase)| {
         let (metadata, phase) = (named(id), (*phase).into());
         sent(0, Task(wire::Task { metadata, phase, node: "node-1".into(), ..Default::default() }))

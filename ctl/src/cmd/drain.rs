@@ -5,10 +5,12 @@ use crate::connections;
 use crate::object::{ObjectKind, bare_name};
 use crate::output::migration::{is_finished, migration_stats, reason};
 use crate::output::progress::{Spinner, current_activity};
+use crate::output::text::{bytes, manifest_duration};
 use crate::output::{Printer, enum_name, table};
 use crate::wait::{WaitFlags, unless_interrupted, with_timeout};
 use dray_api::Object as _;
 use dray_client::{Client, Selection, WatchEvent, request_id};
+use dray_proto::time::WireTime as _;
 use dray_proto::v1::node_service_client::NodeServiceClient;
 use dray_proto::v1::{
     BlockedTask, DrainMethod, DrainNodeRequest, DrainNodeResponse, Event, Liveness, Migration,
@@ -187,7 +189,7 @@ fn show(out: &mut Printer, node: &str, plan: &DrainNodeResponse, dry_run: bool) 
             Some(fallback) => {
                 [task.clone(), enum_name::of(fallback.method()).to_string(), fallback.reason.clone()]
             }
-            None => [task.clone(), "migrate".into(), String::new()],
+            None => [task.clone(), "migrate".into(), long_transfer(plan, task).unwrap_or_default()],
         }
     });
     match table::plan(moving, &plan.blocked) {
@@ -195,6 +197,19 @@ fn show(out: &mut Printer, node: &str, plan: &DrainNodeResponse, dry_run: bool) 
         None => out.line("no tasks to migrate")?,
     }
     Ok(())
+}
+
+fn long_transfer(plan: &DrainNodeResponse, task: &str) -> Option<String> {
+    let transfer = plan.transfers.iter().find(|transfer| transfer.task == task)?;
+    let seconds = transfer.duration.ms() / 1000;
+    (seconds > 0).then(|| {
+        format!(
+            "{} to {}, about {}",
+            bytes(transfer.bytes),
+            transfer.target,
+            manifest_duration(seconds * 1000)
+        )
+    })
 }
 
 /// The tasks that a drain failed to migrate.

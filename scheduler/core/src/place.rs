@@ -33,8 +33,8 @@ pub(crate) use shortage::{capacity_warning, rule_warnings};
 pub use snapshot::ClusterSnapshot;
 pub(crate) use snapshot::Horizon;
 pub use tally::FilterSummary;
-pub use transfer::VolumeTransfer;
 pub(crate) use transfer::{LinkRates, transfer_time};
+pub use transfer::{TransferEstimate, VolumeTransfer};
 
 use crate::checkpoints::{StartSource, required_capabilities};
 use crate::floating_ips;

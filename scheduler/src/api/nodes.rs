@@ -8,7 +8,7 @@ use crate::cluster::RpcResult;
 use crate::usage::{self, UsageDetail, with_metrics};
 use dray_api::Object;
 use dray_model::Node;
-use dray_model::ids::NodeName;
+use dray_model::ids::{NodeName, TaskId};
 use dray_model::spec::Labels;
 use dray_model::validate::{is_label_key, label_violations};
 use dray_proto::internal::ConnectionsRequest;
@@ -16,7 +16,7 @@ use dray_proto::time::WireTime as _;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use imbl::OrdMap;
-use scheduler_core::place::{ClusterSnapshot, DrainMethod, DrainPlan, plan_drain};
+use scheduler_core::place::{ClusterSnapshot, DrainMethod, DrainPlan, TransferEstimate, plan_drain};
 use scheduler_core::{Change, Op, Refusal, State, conditions, floating_ips};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -106,13 +106,14 @@ impl NodeService for Api {
         self.read_barrier().await?;
         let loads = usage::loads(&self.cluster).await;
         let (state, _) = self.write(op, WriteOptions { request_id, validate_only }).await?;
-        let DrainPlan { leaving, blocked, fallbacks } =
+        let DrainPlan { leaving, blocked, fallbacks, transfers } =
             plan_drain(ClusterSnapshot::with_loads(&state, &loads), &name);
         Ok(Response::new(wire::DrainNodeResponse {
             node: self.find(&state, &name),
             migrating: leaving.into_iter().map(String::from).collect(),
             blocked: blocked.into_iter().map(render_blocked).collect(),
             fallbacks: fallbacks.into_iter().map(render_fallback).collect(),
+            transfers: transfers.into_iter().map(render_transfer).collect(),
         }))
     }
 
@@ -146,9 +147,18 @@ impl Api {
     }
 }
 
-fn render_fallback(
-    (task, (method, reason)): (dray_model::TaskId, (DrainMethod, String)),
-) -> wire::DrainFallback {
+fn render_transfer(
+    (task, (target, estimate)): (TaskId, (NodeName, TransferEstimate)),
+) -> wire::DrainTransfer {
+    wire::DrainTransfer {
+        task: task.into(),
+        target: target.into(),
+        bytes: estimate.bytes,
+        duration: dray_proto::time::duration(estimate.duration),
+    }
+}
+
+fn render_fallback((task, (method, reason)): (TaskId, (DrainMethod, String))) -> wire::DrainFallback {
     let method = match method {
         DrainMethod::PostCopy => wire::DrainMethod::Postcopy,
         DrainMethod::Checkpoint => wire::DrainMethod::Checkpoint,

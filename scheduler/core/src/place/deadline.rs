@@ -4,10 +4,10 @@
 //! given the time that those after it don't need, and is then frozen or switched to post-copy.
 
 use super::ClusterSnapshot;
-use super::transfer::{LinkRates, finished, transfer_time};
+use super::transfer::{LinkRates, TransferEstimate, finished, transfer_time};
 use crate::state::State;
-use dray_model::Task;
 use dray_model::spec::{MigrationMode, MigrationOverrides, MigrationPolicy, OnTimeout};
+use dray_model::{NodeName, Task};
 use std::cmp::Reverse;
 use std::time::Duration;
 
@@ -46,14 +46,11 @@ impl TimeSlot<'_> {
 
 /// Returns the slots of a drain without a deadline.
 pub(super) fn unlimited<'a>(snapshot: &ClusterSnapshot<'a>, tasks: Vec<&'a Task>) -> Vec<TimeSlot<'a>> {
-    let (state, rate) = (snapshot.state(), LinkRates::of(snapshot.state()).typical());
+    let rates = LinkRates::of(snapshot.state());
+    let migration = |task: &Task| snapshot.state().migration(task.migration?);
     let slot = |task| TimeSlot {
         task,
-        transfer: transfer(
-            snapshot,
-            task,
-            policy(state, task).bandwidth.map_or(rate, |limit| limit.0.min(rate)),
-        ),
+        transfer: estimate(snapshot, &rates, task, migration(task).map(|running| &running.target)).duration,
         overrides: MigrationOverrides::default(),
         is_late: false,
         trusts_preflight: true,
@@ -124,17 +121,25 @@ fn allows_postcopy(policy: &MigrationPolicy) -> bool {
     policy.mode == MigrationMode::PostCopy || policy.on_timeout == OnTimeout::PostCopy
 }
 
-/// The size of a task's other files is known only from its last migration.
+/// Without a `target`, assumes the cheapest. The size of a task's other files is known only from its last migration.
 #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
-fn transfer(snapshot: &ClusterSnapshot<'_>, task: &Task, rate: u64) -> Duration {
+pub(super) fn estimate(
+    snapshot: &ClusterSnapshot<'_>,
+    rates: &LinkRates<'_>,
+    task: &Task,
+    target: Option<&NodeName>,
+) -> TransferEstimate {
     let state = snapshot.state();
     let volumes = snapshot.volumes(task);
-    let volume_bytes = match task.migration.and_then(|id| state.migration(id)) {
-        Some(migration) => volumes.bytes_to(&migration.target),
-        None => volumes.least_bytes(state),
+    let (volume_bytes, rate) = match task.node.as_ref().zip(target) {
+        Some((source, target)) => (volumes.bytes_to(target), rates.between(source, target)),
+        None => (volumes.least_bytes(state), rates.typical()),
     };
+    let rate = policy(state, task).bandwidth.map_or(rate, |limit| limit.0.min(rate));
+
     let last = finished(state).find(|migration| migration.task == task.id);
     let file_bytes = last.map_or(0, |last| last.stats.bytes.files).saturating_sub(volumes.used_bytes());
+    let bytes = (snapshot.demand(task).memory_bytes as u64).saturating_add(volume_bytes + file_bytes);
 
-    transfer_time((snapshot.demand(task).memory_bytes as u64).saturating_add(volume_bytes + file_bytes), rate)
+    TransferEstimate { bytes, duration: transfer_time(bytes, rate) }
 }

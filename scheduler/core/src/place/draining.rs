@@ -2,6 +2,7 @@
 
 use super::replacing::{start_constraints, volume_destination};
 use super::room::Room;
+use super::transfer::{LinkRates, TransferEstimate};
 use super::{
     ClusterSnapshot, MigrationRequest, Ranking, TaskRequirements, TimeSlot, check_migration,
     check_node_matches, check_preflight, check_schedulable, checkpointing, deadline, leftovers,
@@ -33,6 +34,8 @@ pub struct DrainPlan {
     pub blocked: Vec<BlockedTask>,
     /// The leaving tasks for which an ordinary migration won't do, with the reasons.
     pub fallbacks: BTreeMap<TaskId, (DrainMethod, String)>,
+    /// The tasks that could migrate now, with their targets.
+    pub transfers: BTreeMap<TaskId, (NodeName, TransferEstimate)>,
 }
 
 /// What a drain does instead of an ordinary migration.
@@ -76,11 +79,17 @@ pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPl
     let mut blockers = idle_volumes_to_drain(state, node);
     blockers
         .extend(checkpoints_to_copy(state, node).map(|checkpoint| (checkpoint.subject.task.clone(), None)));
+    let rates = LinkRates::of(state);
     for slot in time_slots(&snapshot, node, state.clock_ms()) {
         let (task, leaves) = (slot.task.id.clone(), check_leaves(&mut snapshot, &slot));
         blockers.push((task.clone(), leaves.as_ref().err().map(ToString::to_string)));
-        plan.fallbacks
-            .extend(leaves.ok().flatten().and_then(|how| fallback(&slot, how)).map(|how| (task, how)));
+        let Ok(Some((how, target))) = leaves else { continue };
+
+        if how == Departure::Migrate {
+            let estimate = deadline::estimate(&snapshot, &rates, slot.task, Some(&target));
+            plan.transfers.insert(task.clone(), (target, estimate));
+        }
+        plan.fallbacks.extend(fallback(&slot, how).map(|how| (task, how)));
     }
     for (task, blocker) in blockers {
         match blocker {
@@ -178,7 +187,7 @@ fn idle_volumes_to_drain(state: &State, node: &NodeName) -> Vec<(TaskId, Option<
 fn check_leaves(
     snapshot: &mut ClusterSnapshot<'_>,
     slot: &TimeSlot<'_>,
-) -> Result<Option<Departure>, Refusal> {
+) -> Result<Option<(Departure, NodeName)>, Refusal> {
     if idle_departure(snapshot, slot.task).is_some() {
         return Ok(None);
     }
@@ -186,7 +195,7 @@ fn check_leaves(
     match departure(snapshot, slot) {
         Ok((how, target)) => {
             how.project(snapshot, slot.task, &target);
-            Ok(Some(how))
+            Ok(Some((how, target)))
         }
         Err(refusal) if is_transient(snapshot.state(), slot.task, &refusal) => Ok(None),
         Err(refusal) => Err(refusal),

@@ -14,6 +14,15 @@ const MEASURABLE_BYTES: u64 = 64 << 20;
 /// How many times faster than sending a volume it is assumed to be to compare it with a base.
 const BASE_SPEEDUP: u64 = 4;
 
+/// What it takes to send a task once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TransferEstimate {
+    /// Memory, files, and what the target lacks of the volumes.
+    pub bytes: u64,
+    /// At the link's measured rate, or the task's limit.
+    pub duration: Duration,
+}
+
 /// The volumes of a task that may migrate.
 #[derive(Debug, Clone, Default)]
 pub struct VolumeTransfer {

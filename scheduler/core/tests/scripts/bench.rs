@@ -365,7 +365,11 @@ impl Bench {
         let how = |task| {
             plan.fallbacks.get(task).map(|(method, why)| format!(": {method:?}, {why}")).unwrap_or_default()
         };
-        let moving = plan.leaving.iter().map(|task| format!("moving {task}{}", how(task)));
+        let size = |task| {
+            let long = plan.transfers.get(task).filter(|(_, estimate)| estimate.duration.as_secs() >= 60);
+            long.map(|(target, estimate)| format!(" to {target}: {estimate:?}")).unwrap_or_default()
+        };
+        let moving = plan.leaving.iter().map(|task| format!("moving {task}{}{}", size(task), how(task)));
         refusal.into_iter().chain(moving).chain(plan.blocked.iter().map(show::blocked_task)).collect()
     }
 
