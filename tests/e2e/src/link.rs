@@ -1,9 +1,9 @@
-//! Limits the bandwidth between the nodes of a local cluster, with a token bucket filter in each node's
-//! network namespace.
+//! Makes the links between the nodes of a local cluster slow or lossy, in each node's network namespace.
 
 use crate::cluster::Cluster;
 use anyhow::{Context, Result, ensure};
-use std::process::Command;
+use std::io::Read as _;
+use std::process::{Child, Command, Stdio};
 
 /// The interface that connects a node to the others (created by `container-network`).
 const LINK: &str = "eth0";
@@ -35,6 +35,38 @@ impl Drop for BandwidthLimit {
             if let Err(error) = tc(namespace, &["qdisc", "del", "dev", LINK, "root"]) {
                 eprintln!("{error:#}");
             }
+        }
+    }
+}
+
+/// Delays all that the nodes send by 2 ms, and drops 0.1 % of it, until dropped.
+#[derive(Debug)]
+pub struct LossyLinks(Vec<Child>);
+
+impl LossyLinks {
+    /// Starts a relay for each node, since not every kernel has netem.
+    pub fn all(cluster: &Cluster) -> Result<Self> {
+        let mut links = Self(Vec::new());
+        for node in cluster.node_names() {
+            let mut relay = Command::new("nsenter")
+                .arg(format!("--net={}", cluster.netns(&node)?.display()))
+                .args(["python3", "-c", include_str!("link/relay.py"), LINK])
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()?;
+            let mut output = relay.stdout.take().context("the relay has no output")?;
+            links.0.push(relay);
+            output.read_exact(&mut [0]).context("the relay has failed to start")?;
+        }
+        Ok(links)
+    }
+}
+
+impl Drop for LossyLinks {
+    fn drop(&mut self) {
+        for relay in &mut self.0 {
+            // This closes the relay's input first.
+            let _status = relay.wait();
         }
     }
 }

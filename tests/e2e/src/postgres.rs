@@ -6,6 +6,7 @@
 use crate::app_fixture::AppFixture;
 use crate::client::{ClientStats, SlowReply};
 use anyhow::{Context, Result, ensure};
+use std::ops::Range;
 
 /// Number of connections that pgbench holds open.
 pub const CONNECTIONS: u32 = 8;
@@ -97,6 +98,13 @@ pub fn pgbench_stats(
         errors: error_lines(summary),
         stalls: stalls.collect::<Result<_>>()?,
     })
+}
+
+/// Counts the transactions in pgbench's log that ended within a span of Unix time.
+pub fn transactions_during(stage: &impl PostgresClient, span_us: Range<u64>) -> Result<u32> {
+    let Range { start, end } = span_us;
+    let count = format!("cat {LOG}.* | awk '{{ at = $5 * 1e6 + $6 }} {start} <= at && at < {end}' | wc -l");
+    Ok(stage.shell(&count)?.trim().parse()?)
 }
 
 /// Parses the number of acknowledged transactions from pgbench's summary.

@@ -1,25 +1,25 @@
-//! Benchmarks the drain of a node with many small tasks.
+//! Benchmarks the drain of a node with many sleeping tasks.
 
 use crate::report::{BenchReport, millis};
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::{ClusterSize, with_limits};
-use dray_e2e::manifest::{COUNTER_SCRIPT, shell, without_min_ready};
+use dray_e2e::manifest::{shell, without_min_ready};
 use std::time::Instant;
 
 const SIZE: ClusterSize = ClusterSize { schedulers: 3, nodes: 3 };
+const SCRIPT: &str = "exec sleep 1000000";
 
 /// Starts `count` tasks on one node, and drains it.
 pub(crate) fn measure(count: u32, report: &mut BenchReport) -> Result<()> {
     with_limits("bench", SIZE, ("16", "8Gi"), |cluster| {
         cluster.import("busybox")?;
         // Warm-up: get the image onto every node.
-        cluster
-            .ctl_with_stdin(&["apply", "-f", "-", "--wait"], shell("first", 3, COUNTER_SCRIPT).as_bytes())?;
+        cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait"], shell("first", 3, SCRIPT).as_bytes())?;
         cluster.ctl(&["delete", "workload", "first"])?;
         let nodes = cluster.node_names();
         let on_others = |verb| nodes[1..].iter().try_for_each(|node| cluster.ctl(&[verb, node]).map(drop));
         on_others("cordon")?;
-        let manifest = without_min_ready(&shell("many", count, COUNTER_SCRIPT));
+        let manifest = without_min_ready(&shell("many", count, SCRIPT));
         cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait", "--timeout", "120s"], manifest.as_bytes())?;
         on_others("uncordon")?;
         let started = Instant::now();

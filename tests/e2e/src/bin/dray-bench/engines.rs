@@ -12,6 +12,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use dray_e2e::app_fixture::{AppFixture, CLIENT_TASK};
 use dray_e2e::client::{ClientStats, REQUEST_INTERVAL, enter_netns, now_us};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_limits};
+use dray_e2e::link::LossyLinks;
 use dray_e2e::load::{self, CONTROL_PORT};
 use dray_e2e::postgres;
 use dray_e2e::view::Migration;
@@ -27,7 +28,8 @@ const PRE_RESTORE: [&str; 1] = ["--engine=prerestore"];
 /// Lets the clients catch up after a migration.
 const PAUSE: Duration = Duration::from_millis(700);
 
-const SERVERS: [(&str, Server); 8] = [
+const SERVERS: [(&str, Server); 9] = [
+    ("lossy", Server::Memory { mib: 16 }),
     ("small", Server::Memory { mib: 16 }),
     ("large", Server::Memory { mib: 1024 }),
     ("postgres-reading", Server::Postgres { connections: 8, flags: "-R 100 -S" }),
@@ -46,11 +48,11 @@ enum Server {
     Java,
 }
 
-struct Sample {
-    migration: Migration,
+pub(crate) struct Sample {
+    pub(crate) migration: Migration,
     /// In Unix time.
-    during_us: Range<u64>,
-    frozen_us: u64,
+    pub(crate) during_us: Range<u64>,
+    pub(crate) frozen_us: u64,
 }
 
 pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> {
@@ -61,7 +63,8 @@ pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> 
         }
 
         with_limits("bench", SIZE, ("2", "8Gi"), |cluster| {
-            cluster.apply(&manifest(&server.import(cluster)?))?;
+            let _relays = if name == "engines.lossy" { Some(LossyLinks::all(cluster)?) } else { None };
+            cluster.apply(&manifest("server", &server.import(cluster)?))?;
             let (samples, clients) = match server {
                 Server::Postgres { connections, flags } => {
                     under_pgbench(cluster, &format!("{flags} -c {connections}"), |client_node| {
@@ -96,7 +99,7 @@ pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> 
 }
 
 impl Sample {
-    fn longest_wait_before_freeze_us(&self, clients: &ClientStats) -> u64 {
+    pub(crate) fn longest_wait_before_freeze_us(&self, clients: &ClientStats) -> u64 {
         let preparing = self.during_us.start..self.frozen_us;
         let ended = clients.stalls.iter().filter(|stall| preparing.contains(&(stall.at_us + stall.took_us)));
         ended.map(|stall| stall.took_us).max().unwrap_or(0)
@@ -137,12 +140,12 @@ impl Server {
     }
 }
 
-fn manifest(container: &Value) -> String {
+pub(crate) fn manifest(name: &str, container: &Value) -> String {
     let spec = json!({
         "template": { "containers": [container], "terminationGracePeriod": "1s" },
         "migration": { "allowFileRenumbering": true },
     });
-    json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": "server" }, "spec": spec })
+    json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": name }, "spec": spec })
         .to_string()
 }
 
@@ -151,7 +154,7 @@ fn under_counter(
     plan: &BenchPlan,
     idle_connections: usize,
 ) -> Result<(Vec<Sample>, ClientStats)> {
-    let client_node = free_node(cluster, "")?;
+    let client_node = free_node(cluster, TASK, "")?;
     let client = cluster.start_counter_every(REQUEST_INTERVAL, TASK, &client_node)?;
     let _idle = connect(cluster, &client_node, idle_connections)?;
 
@@ -198,11 +201,14 @@ fn take_turns(cluster: &Cluster, plan: &BenchPlan, client_node: &str) -> Result<
 }
 
 fn migrate(cluster: &Cluster, client_node: &str, flags: &[&str]) -> Result<Sample> {
-    let target = free_node(cluster, client_node)?;
+    timed_migration(cluster, TASK, &free_node(cluster, TASK, client_node)?, flags)
+}
+
+pub(crate) fn timed_migration(cluster: &Cluster, task: &str, target: &str, flags: &[&str]) -> Result<Sample> {
     let known: Vec<_> = cluster.migrations()?.into_iter().map(|migration| migration.name).collect();
 
     let from_us = now_us();
-    cluster.ctl(&[&["migrate", TASK, "--wait", "--to", &target], flags].concat())?;
+    cluster.ctl(&[&["migrate", task, "--wait", "--to", target], flags].concat())?;
     let during_us = from_us..now_us();
 
     let migration = cluster.migrations()?.into_iter().find(|migration| !known.contains(&migration.name));
@@ -215,8 +221,8 @@ fn migrate(cluster: &Cluster, client_node: &str, flags: &[&str]) -> Result<Sampl
     Ok(Sample { migration, during_us, frozen_us })
 }
 
-fn free_node(cluster: &Cluster, client_node: &str) -> Result<String> {
-    let home = cluster.wait_running(TASK)?.node;
+pub(crate) fn free_node(cluster: &Cluster, task: &str, client_node: &str) -> Result<String> {
+    let home = cluster.wait_running(task)?.node;
     cluster
         .node_names()
         .into_iter()

@@ -26,6 +26,7 @@ mod report;
 mod resets;
 mod scale;
 mod scrapes;
+mod sizes;
 
 use anyhow::Result;
 use baselines::EngineBaselines;
@@ -49,7 +50,7 @@ struct Arguments {
     /// cases always complete all runs
     #[arg(long, default_value_t = 180)]
     budget: u64,
-    /// Run only benchmarks whose name contains TEXT: a migration case such as 1GiB.50MBps.1gbit, or engines,
+    /// Run only benchmarks whose name contains TEXT: a migration case such as 1GiB.50MBps.1gbit, or engines, sizes,
     /// tracked, resets, containers, replicas, full-node, drain, copies, network, ingress, pulls, scale, api, scrapes or peers
     #[arg(long, value_name = "TEXT")]
     only: Vec<String>,
@@ -95,6 +96,7 @@ fn run(arguments: &Arguments) -> Result<()> {
     }
     migrations::measure(&plan, &engines, &mut report)?;
     engines::measure(&plan, &mut report)?;
+    sizes::measure(&plan, &mut report)?;
     if plan.includes("tracked") {
         dirty_tracking::measure(&mut report)?;
     }

@@ -16,11 +16,14 @@ pub(super) fn measure(cluster: &Cluster, report: &mut BenchReport) -> Result<()>
     let start = r#"printf %s "$0" >app.py; exec python3 -m gunicorn --preload --workers 4 app"#;
     let application = include_str!("../../../../tests/programs/served/preloaded.py");
     cluster.import("gunicorn")?;
-    cluster.apply(&manifest(&json!({
-        "image": "gunicorn:20",
-        "command": ["/bin/sh", "-c", start, application],
-        "resources": { "limits": { "memory": "1Gi" } },
-    })))?;
+    cluster.apply(&manifest(
+        "server",
+        &json!({
+            "image": "gunicorn:20",
+            "command": ["/bin/sh", "-c", start, application],
+            "resources": { "limits": { "memory": "1Gi" } },
+        }),
+    ))?;
     wait::until_ok("all workers to start", Duration::from_secs(60), || {
         let status = shell(cluster, "wget -q -O - http://127.0.0.1:8000/check")?;
         ensure!(status.contains("forks 4"), "{status}");
