@@ -129,7 +129,6 @@ pub enum RestoreError {
 /// subreaper (`PR_SET_CHILD_SUBREAPER`), so that the restored init becomes its child.
 pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: StdioFds<'_>) -> Result<PreparedRestore, RestoreError> {
     set_child_subreaper(true).context("become a child subreaper")?;
-    vmas::prepare();
     let mut inherit = Vec::new();
     let mut numbers = [None; 3];
     for (stream, number) in stdio.into_iter().zip(&mut numbers) {
@@ -152,6 +151,7 @@ pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: StdioFds<'_>) -> Result<Pr
     let session = criu
         .start_jailed(environment, &binds)
         .map_err(|cause| RestoreError::Criu { images: spec.images.clone(), cause })?;
+    vmas::prepare();
     Ok(PreparedRestore { spec, session, stdio: numbers, pid_namespace, main_init: None, memfds: Vec::new() })
 }
 

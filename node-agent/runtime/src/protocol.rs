@@ -60,6 +60,8 @@ pub(crate) enum ShimRequest {
         /// The file locks that the original still holds.
         locks: Vec<HeldLock>,
     },
+    /// Start CRIU for a prepared restore, which otherwise happens in the freeze.
+    StartCriu,
     /// Make a restored, frozen container acquire the file locks that its original held.
     TakeLocks,
     /// Execute the container's command.

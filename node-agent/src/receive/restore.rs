@@ -98,6 +98,19 @@ impl PreparedRestore {
         })
     }
 
+    /// Starts a CRIU for each container but the init containers, which have no shim.
+    pub(crate) async fn start_criu(&self) -> Result<()> {
+        let start = |machine: &Machine, id: &InstanceId| {
+            for (container, _) in
+                list_containers(machine, id)?.iter().flat_map(|member| live(machine, member))
+            {
+                container.start_criu()?;
+            }
+            Ok(())
+        };
+        self.target.machine.blocking_for(&self.id, start).await
+    }
+
     /// Gives the incoming task CPU priority. Called just before the source node freezes the task: the
     /// setup is too slow to do during the freeze, but must not stay in effect for long.
     pub(crate) async fn prepare_for_freeze(&mut self) {

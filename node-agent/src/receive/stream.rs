@@ -90,6 +90,9 @@ pub(crate) async fn receive_all(
             }
             Some(Message::Freezing(_)) => {
                 inbox.is_precopy = false;
+                if !inbox.pre_restore.is_used() {
+                    ready.start_criu().await?;
+                }
                 ready.prepare_for_freeze().await;
                 respond(responses, migrate_response::Message::Ready(unix_us())).await;
             }

@@ -181,6 +181,14 @@ impl Container {
         self.request(&ShimRequest::TakeLocks)
     }
 
+    /// Starts CRIU ahead of [`Self::restore`], unless it is waiting already.
+    ///
+    /// # Errors
+    /// Fails unless a restore is prepared.
+    pub fn start_criu(&self) -> Result<ShimState, RequestError> {
+        self.request(&ShimRequest::StartCriu)
+    }
+
     /// Shuts down the container's shim, keeping the container's persisted state and logs.
     ///
     /// # Errors

@@ -62,6 +62,7 @@ impl Shim {
             ShimRequest::Create => self.create(),
             ShimRequest::Prepare(params) => self.prepare(&params),
             ShimRequest::Stage { permit } => self.stage_filesystems(&fds, permit),
+            ShimRequest::StartCriu => self.ensure_criu().map(drop),
             ShimRequest::TakeLocks => self.take_locks(),
             ShimRequest::CreateBlank => self.create_blank(&fds),
             ShimRequest::DiscardBlank => self.discard_blank(),

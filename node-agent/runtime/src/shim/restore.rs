@@ -44,11 +44,12 @@ use dray_linux::process::{has_exited, pidfd};
 /// A prepared restore that is waiting for its checkpoint data.
 #[derive(Debug)]
 pub(super) struct PendingRestore {
-    criu: PreparedRestore,
+    params: RestoreParams,
+    /// A pre-restore needs none.
+    criu: Option<PreparedRestore>,
     root: PathBuf,
     /// The user namespace that the remaining mounts are idmapped to.
     userns: Option<OwnedFd>,
-    images: PathBuf,
     ends: ContainerEnds,
 }
 
@@ -65,7 +66,7 @@ pub(super) struct SharedFiles {
 const STAGE: &str = "stage a mount for CRIU at";
 
 impl Shim {
-    /// Prepares a restore: creates the cgroup and stdio, stages the mounts, and starts CRIU.
+    /// Prepares a restore: creates the cgroup and stdio, and stages the mounts.
     pub(super) fn prepare(&mut self, params: &RestoreParams) -> Result<(), Refusal> {
         self.require_phase("prepare a restore", ContainerPhase::Empty)?;
         self.state.created_at_ms = Some(unix_ms());
@@ -83,12 +84,22 @@ impl Shim {
         externals.extend(stage_later(&root, MountBacking::Bind, volumes)?);
         let tmpfs = self.bundle.filesystems().into_iter().skip(1).map(|own| own.destination).collect();
         externals.extend(stage_later(&root, MountBacking::Tmpfs, tmpfs)?);
-        let criu = start_criu(params, &root, &externals, &self.bundle, &ends)?;
-        self.prepared = Some(PendingRestore { criu, root, userns, images: params.images_dir.clone(), ends });
+        self.prepared = Some(PendingRestore { params: params.clone(), criu: None, root, userns, ends });
         self.state.externals = externals;
         self.state.phase = ContainerPhase::Prepared;
         self.persist_state();
         Ok(())
+    }
+
+    pub(super) fn ensure_criu(&mut self) -> Result<&mut PreparedRestore, Refusal> {
+        let Some(PendingRestore { params, criu, root, ends, .. }) = &mut self.prepared else {
+            return Err(Refusal::phase("start CRIU", "no restore is prepared"));
+        };
+
+        match criu {
+            Some(waiting) => Ok(waiting),
+            None => Ok(criu.insert(start_criu(params, root, &self.state.externals, &self.bundle, ends)?)),
+        }
     }
 
     /// Attaches the container's root and tmpfs mounts where CRIU expects them.
@@ -102,7 +113,6 @@ impl Shim {
         };
 
         if let Some(permit) = permit {
-            restore.criu.set_shares_files();
             self.shared = Some(SharedFiles { permit, locked: None, locks: Vec::new() });
         }
 
@@ -163,15 +173,21 @@ impl Shim {
             return Err(Refusal::phase("restore", "a pre-restore is in progress"));
         }
         self.resume_output().map_err(refused)?;
-        if let Some((main, restore)) = self.find_main().map_err(refused)?.zip(self.prepared.as_mut()) {
-            restore.criu.set_main_init(main.init.pid());
+        let main = self.find_main().map_err(refused)?;
+        let shares_files = self.shared.is_some();
+
+        let criu = self.ensure_criu()?;
+        if let Some(main) = main {
+            criu.set_main_init(main.init.pid());
+        }
+        if shares_files {
+            criu.set_shares_files();
         }
         let files = memory.split_off(memory.len().saturating_sub(memfds.len()));
-        if let Some(restore) = &mut self.prepared {
-            restore.criu.set_memfds(
-                memfds.into_iter().zip(files).map(|(origin, file)| ReceivedMemfd { origin, file }).collect(),
-            );
-        }
+        criu.set_memfds(
+            memfds.into_iter().zip(files).map(|(origin, file)| ReceivedMemfd { origin, file }).collect(),
+        );
+
         self.paging.set_store(memory).map_err(refused)?;
         self.restore_verdict = None;
         self.state.phase = ContainerPhase::Restoring;
@@ -198,12 +214,10 @@ impl Shim {
 
     /// Runs the restore to completion. Afterwards the container is either running or has no processes.
     pub(super) fn run_restore(&mut self, restore: PendingRestore) {
-        if self.init.is_some() {
-            return self.hold_pre_restored(restore);
-        }
-
-        let PendingRestore { criu, root, userns, images, ends } = restore;
+        let PendingRestore { params, criu, root, userns, ends } = restore;
         drop(ends);
+        let (Some(criu), None) = (criu, &self.init) else { return self.hold_pre_restored() };
+
         self.restoring = pidfd(criu.pid().cast_signed()).ok();
         let mounted = rootfs::prepare_volumes(&self.bundle, userns.as_ref().map(AsFd::as_fd))
             .map_err(|error| chain(&error))
@@ -212,7 +226,7 @@ impl Shim {
             });
         let mut complete_at = Instant::now();
         let restored = mounted.and_then(|()| {
-            criu.run(&mut |notification| self.on_hook(notification, &images, &mut complete_at))
+            criu.run(&mut |notification| self.on_hook(notification, &params.images_dir, &mut complete_at))
                 .map_err(|error| chain(&error))
         });
         self.restoring = None;

@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use container_checkpoint::chain;
 use container_checkpoint::locks::HeldLock;
 
-use super::{PendingRestore, attach};
+use super::attach;
 use crate::init::InitProgram;
 use crate::protocol::{Refusal, refused};
 use crate::shim::Shim;
@@ -57,8 +57,8 @@ impl Shim {
         Ok(())
     }
 
-    /// Waits for the commit. The unused CRIU is dropped last, because that takes time.
-    pub(super) fn hold_pre_restored(&mut self, _unused: PendingRestore) {
+    /// Waits for the commit.
+    pub(super) fn hold_pre_restored(&mut self) {
         self.restoring = self.init.take();
         let verdict = self.await_hook_reply(RestoreHook::PostRestore);
         let init = self.restoring.take();
