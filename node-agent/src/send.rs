@@ -56,6 +56,8 @@ use crate::machine::Machine;
 use crate::transfer::{Pacer, Transfers};
 use frozen::FrozenContainer;
 use history::MigrationHistory;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
 
 /// Shared state of this node as a migration source. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -66,6 +68,8 @@ pub(crate) struct MigrationSource {
     transfers: Transfers,
     /// Containers that are frozen for a migration or a checkpoint.
     frozen: InstanceMap<FrozenContainer>,
+    /// One for each freeze that the node has CPUs for.
+    freeze_permits: Arc<Semaphore>,
     pub(crate) history: MigrationHistory,
     /// Tasks whose dry run or migration has failed since their last periodic preflight check.
     pub(crate) rechecks: InstanceMap<()>,
@@ -89,6 +93,9 @@ impl MigrationSource {
             node: node.clone(),
             checkpoints: checkpoints.clone(),
             transfers: transfers.clone(),
+            freeze_permits: Arc::new(
+                Semaphore::new(machine.about.capabilities.concurrent_freezes() as usize),
+            ),
             frozen: InstanceMap::default(),
             history: MigrationHistory::default(),
             rechecks: InstanceMap::default(),

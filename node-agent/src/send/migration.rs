@@ -46,6 +46,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use tokio::sync::SemaphorePermit;
 use tokio::task::block_in_place;
 use tokio_util::sync::CancellationToken;
 
@@ -63,6 +64,8 @@ const CONNECTION_SETTLE_TIME: Duration = Duration::from_millis(3);
 /// Delay before the first retry of a failed attempt to freeze and dump a container. Doubles for each of the
 /// next three retries.
 const FREEZE_RETRY_DELAY: Duration = Duration::from_millis(5);
+/// How long a freeze waits for others. Meanwhile, the task dirties more memory.
+const FREEZE_QUEUE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long after its dump a task may be sent without a separate report of the freeze.
 const QUICK_TRANSFER_TIME: Duration = Duration::from_millis(30);
 
@@ -235,12 +238,13 @@ impl OutgoingTransfer<'_> {
         let began = Instant::now();
         let mut spent = Duration::ZERO;
 
-        let dumped = loop {
+        let (dumped, _permit) = loop {
             let precopy = self.prepare_precopy(remaining, blockers, &throttle, spent);
             (remaining, blockers) = self.precopy(precopy, stats).await.map_err(failed_while_running)?;
 
+            let permit = self.wait_for_other_freezes().await;
             match self.freeze(remaining, &throttle).await? {
-                FreezeOutcome::Dumped(dumped) => break *dumped,
+                FreezeOutcome::Dumped(dumped) => break (*dumped, permit),
                 FreezeOutcome::Postponed(kept) => remaining = *kept,
             }
 
@@ -250,6 +254,12 @@ impl OutgoingTransfer<'_> {
         };
 
         self.send_final_state(dumped).await.map_err(|cause| TransferFailure::new(cause, true))
+    }
+
+    /// Freezes that share CPUs all take longer. A group's must overlap nevertheless.
+    async fn wait_for_other_freezes(&self) -> Option<SemaphorePermit<'_>> {
+        self.request.migration.as_ref().filter(|migration| migration.freeze == FreezeTrigger::WhenReady)?;
+        tokio::time::timeout(FREEZE_QUEUE_TIMEOUT, self.source.freeze_permits.acquire()).await.ok()?.ok()
     }
 
     fn open_senders(&self) -> Result<RemainingState> {

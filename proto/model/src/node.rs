@@ -268,6 +268,11 @@ pub struct Capabilities {
 pub const COMMON_SETTINGS: [&str; 3] = ["first_id", "vxlan.vni", "vxlan.port"];
 
 impl Capabilities {
+    /// Returns how many tasks can be frozen at once without slowing each other down. Each keeps two CPUs busy.
+    pub fn concurrent_freezes(&self) -> u32 {
+        (self.cpus / 2).max(1)
+    }
+
     /// Returns the share that the node's running tasks have at a path, also after an unmount.
     pub fn share_at(&self, path: &str) -> Option<&String> {
         self.shares.get(path).filter(|share| !share.is_empty())

@@ -15,8 +15,6 @@ use std::time::Duration;
 const OVERHEAD: Duration = Duration::from_millis(500);
 /// A task that takes longer to transfer gets the network for itself, or none of the large ones might finish.
 const SHARED_TRANSFER_MAX: Duration = Duration::from_secs(2);
-/// A task that takes longer to transfer lets the small ones pass.
-const BLOCKING_TRANSFER_MAX: Duration = Duration::from_secs(10);
 /// The longest valid `timeout`.
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 const TIMEOUT_MIN: Duration = Duration::from_secs(2);
@@ -37,10 +35,6 @@ pub(crate) struct TimeSlot<'a> {
 impl TimeSlot<'_> {
     pub(crate) fn is_large(&self) -> bool {
         self.transfer > SHARED_TRANSFER_MAX
-    }
-
-    pub(crate) fn is_in_background(&self) -> bool {
-        self.task.migration.is_some() && self.transfer > BLOCKING_TRANSFER_MAX
     }
 }
 

@@ -21,8 +21,6 @@ use std::collections::BTreeSet;
 
 /// Number of concurrent migrations of a drain with a deadline.
 pub(super) const DEADLINE_MIGRATIONS: u8 = 4;
-/// The CPUs that one migration keeps busy. Without a deadline, a drain starts no more than fit, as freezes would grow.
-const CPUS_PER_MIGRATION: u32 = 2;
 const DEADLINE_RETRY_MS: u64 = 1000;
 /// For how long a failed migration confirms a blocker.
 const CONFIRMED_MS: u64 = 60_000;
@@ -41,7 +39,8 @@ pub(super) fn plan_drains<'a>(
     for node in draining() {
         plan_restarts_elsewhere(snapshot, node, plan);
         plan_completion(snapshot, node, plan);
-        let fitting = (node.info.capabilities.cpus / CPUS_PER_MIGRATION).max(1);
+        // For each frozen task, the next is being prepared.
+        let fitting = node.info.capabilities.concurrent_freezes().saturating_mul(2);
         let (limit, retry_ms) = match node.drain_deadline {
             Some(_) => (DEADLINE_MIGRATIONS.into(), DEADLINE_RETRY_MS),
             None => {
@@ -50,9 +49,6 @@ pub(super) fn plan_drains<'a>(
         };
         let (mut here, slots) =
             (outgoing_migrations(state, &node.name), time_slots(snapshot, &node.name, now_ms));
-        if node.drain_deadline.is_none() && slots.iter().any(TimeSlot::is_in_background) {
-            here = here.saturating_sub(1);
-        }
         let mut sends_large = slots.iter().any(|slot| slot.is_large() && slot.task.migration.is_some());
         for slot in slots {
             if node.drain_deadline.is_none() && (here >= limit || in_progress >= config.drain_migrations_max)
