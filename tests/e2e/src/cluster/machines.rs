@@ -6,9 +6,12 @@ use anyhow::{Result, ensure};
 
 use super::Cluster;
 
-/// Stops the ext4 in `data` without flushing its journal (`EXT4_IOC_SHUTDOWN`), if it is a test's own.
+/// Fails unless the ext4 in `data` is a test's own.
+const CHECK_OWN: &str = r#"
+    losetup --noheadings --output BACK-FILE "$(findmnt --noheadings --output SOURCE --mountpoint data)" | grep -qx "$PWD/disk""#;
+
+/// Stops the ext4 in `data` without flushing its journal (`EXT4_IOC_SHUTDOWN`).
 const SHUT_DOWN: &str = r#"
-    losetup --noheadings --output BACK-FILE "$(findmnt --noheadings --output SOURCE --mountpoint data)" | grep -qx "$PWD/disk"
     python3 -c 'import fcntl, os; fcntl.ioctl(os.open("data", 0), 0x8004587d, bytes([2, 0, 0, 0]))'"#;
 
 /// The loop device is detached with its last mount.
@@ -24,7 +27,17 @@ const MOUNT: &str = r#"
 impl Cluster {
     /// Makes every access to a node's disk fail. What wasn't synced is lost.
     pub fn fail_disk(&self, node: &str) -> Result<()> {
-        self.in_member_dir(node, SHUT_DOWN)
+        self.in_member_dir(node, &[CHECK_OWN, SHUT_DOWN].concat())
+    }
+
+    /// Takes all free space of a node's disk, until [`Self::free_disk`].
+    pub fn fill_disk(&self, node: &str) -> Result<()> {
+        self.in_member_dir(node, &format!("{CHECK_OWN}; ! fallocate --length 8G data/filler"))
+    }
+
+    /// Undoes [`Self::fill_disk`].
+    pub fn free_disk(&self, node: &str) -> Result<()> {
+        self.in_member_dir(node, "rm data/filler")
     }
 
     /// Ends all processes of a machine, and loses what its node hasn't synced.

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
-use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::cluster::{Cluster, with_cluster, with_machines};
 use dray_e2e::view::Migration;
 use dray_e2e::wait;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{TASK, WAIT_TIMEOUT, checked_log, source_and_target, start_with, wait_for_self_checks};
 use crate::TWO_NODES;
@@ -81,8 +81,7 @@ fn interrupted_copy_resumes_and_the_way_back_is_cheap() -> Result<()> {
 #[test]
 fn target_caches_what_the_source_had_cached() -> Result<()> {
     with_cluster("warm", TWO_NODES, |cluster| {
-        let volume = json!({ "name": "data", "mountPath": "/data", "size": "128Mi" });
-        start_with(cluster, include_str!("cached.py"), json!({}), json!([volume]))?;
+        start_with(cluster, include_str!("cached.py"), json!({}), json!([volume("data", 1)]))?;
         ensure!(migrate(cluster, "contents")?.phase == "cleaned");
         wait_for_self_checks(cluster, 1)
     })
@@ -119,10 +118,66 @@ fn campaign_replicated_volumes_with_aborts() -> Result<()> {
     })
 }
 
+#[test]
+#[ignore = "takes about three minutes"]
+fn campaign_replica_survives_a_failing_target() -> Result<()> {
+    use FaultPoint::{SourceConverged, SourcePreCopy, TargetRestored};
+
+    with_machines("failing-target", |cluster| {
+        let volumes = json!([volume("data", 2), volume("wal", 2)]);
+        start_with(cluster, include_str!("generations.py"), json!({}), volumes)?;
+
+        for (point, fills_up) in [(SourceConverged, false), (TargetRestored, false), (SourcePreCopy, true)] {
+            wait_for_snapshot(cluster)?;
+            wait_for_snapshot(cluster)?;
+            let source = cluster.task(TASK)?.node;
+            let target =
+                cluster.volumes()?.into_iter().find_map(|volume| volume.copy).context("no replica")?.node;
+
+            let pause = cluster.failpoint(
+                if point.is_on_source() { &source } else { &target },
+                point,
+                FaultAction::Pause,
+            )?;
+            let name = cluster.migrate_with(TASK, &target, &["--downtime-budget", "5s"])?;
+            pause.wait_reached()?;
+            if fills_up {
+                cluster.fill_disk(&target)?;
+            } else {
+                cluster.cut_power(&target)?;
+            }
+            drop(pause);
+            ensure!(cluster.wait_for_migration(&name)?.phase == "aborted");
+            wait_for_self_checks(cluster, 1)?;
+
+            // The source gets no chance to repair the replica.
+            cluster.cut_power(&source)?;
+            if fills_up {
+                cluster.free_disk(&target)?;
+            } else {
+                cluster.restore_power(&target)?;
+            }
+            wait::until_ok("the failover", 3 * WAIT_TIMEOUT, || {
+                let _too_early =
+                    cluster.ctl(&["node", "off", &source]).and(cluster.ctl(&["volume", "failover", TASK]));
+                ensure!(
+                    cluster.task(TASK)?.node == target && checked_log(cluster)?.contains("good snapshot")
+                );
+                Ok(())
+            })?;
+            cluster.restore_power(&source)?;
+        }
+        wait_for_snapshot(cluster)
+    })
+}
+
+fn volume(name: &str, replicas: u32) -> Value {
+    json!({ "name": name, "mountPath": format!("/{name}"), "size": "128Mi", "replicas": replicas, "replicationInterval": "5s" })
+}
+
 fn start(cluster: &Cluster, settings: &str, replicas: u32) -> Result<()> {
-    let volume = |name| json!({ "name": name, "mountPath": format!("/{name}"), "size": "128Mi", "replicas": replicas, "replicationInterval": "5s" });
     let program = format!("{settings}\n{}", include_str!("ledger.py"));
-    start_with(cluster, &program, json!({}), json!([volume("data"), volume("wal")]))
+    start_with(cluster, &program, json!({}), json!([volume("data", replicas), volume("wal", replicas)]))
 }
 
 fn migrate(cluster: &Cluster, verify: &str) -> Result<Migration> {
@@ -136,7 +191,11 @@ fn expect_sent(migration: &Migration, bytes_max: u64) -> Result<()> {
 }
 
 fn snapshot_time(cluster: &Cluster) -> Result<String> {
-    cluster.volumes()?.pop().and_then(|volume| volume.copy?.at).context("the volume has no complete replica")
+    cluster
+        .volumes()?
+        .into_iter()
+        .find_map(|volume| volume.copy?.at)
+        .context("the volume has no complete replica")
 }
 
 fn wait_for_snapshot(cluster: &Cluster) -> Result<()> {
