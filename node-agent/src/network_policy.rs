@@ -145,7 +145,7 @@ impl PolicyEnforcer {
             let wanted = rules::rules(&assigned, &catalog, machine.config.open_nodes);
             applied.migrated.extend(rules::migrated_away(&assigned));
             if applied.is_reload_due(&wanted, Instant::now()) {
-                applied.rules = self.apply_firewall(&machine, wanted).await;
+                applied.rules = self.apply_firewall(&machine, applied.rules.take(), wanted).await;
             }
             self.deregistration.record_applied(&catalog);
             if applied.nodes.as_ref() != Some(&catalog.nodes) {
@@ -168,8 +168,15 @@ impl PolicyEnforcer {
     }
 
     /// Replaces the firewall rules. Returns the rules if the kernel accepted them.
-    async fn apply_firewall(&self, machine: &Machine, rules: FirewallRules) -> Option<FirewallRules> {
-        let apply = move |machine: &Machine| Ok(machine.network()?.apply_firewall(&rules).map(|()| rules)?);
+    async fn apply_firewall(
+        &self,
+        machine: &Machine,
+        before: Option<FirewallRules>,
+        rules: FirewallRules,
+    ) -> Option<FirewallRules> {
+        let apply = move |machine: &Machine| {
+            Ok(machine.network()?.update_firewall(before.as_ref(), &rules).map(|()| rules)?)
+        };
         let applied = machine.blocking(apply).await;
         let (failure, rules) = (applied.as_ref().err().map(|error| format!("{error:#}")), applied.ok());
         if let Some(failure) = &failure {

@@ -114,6 +114,20 @@ impl NodeNetwork {
         })?
     }
 
+    /// Like [`Self::apply_firewall`], but quicker if `wanted` only adds instances to the rules that are `applied`.
+    pub fn update_firewall(
+        &self,
+        applied: Option<&FirewallRules>,
+        wanted: &FirewallRules,
+    ) -> Result<(), FirewallError> {
+        if let Some(commands) = applied.and_then(|applied| rules::render_additions(applied, wanted))
+            && self.namespace().run(|| load("-f", &commands))?.is_ok()
+        {
+            return Ok(());
+        }
+        self.apply_firewall(wanted)
+    }
+
     /// Lists the floating IPs of other nodes' tasks for which packets from the outside have just arrived here.
     pub fn forwarded_floating_ips(&self) -> Result<Vec<Ipv4Addr>, FirewallError> {
         self.namespace().run(|| list_addresses("detours").map_err(FirewallError::Run))?

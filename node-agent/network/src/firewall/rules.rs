@@ -49,6 +49,29 @@ pub(super) fn render(node: &Node<'_>, rules: &FirewallRules) -> String {
     .concat()
 }
 
+/// Renders the commands that turn the ruleset `applied` into `wanted`, if that only takes new elements in the
+/// anti-spoofing sets.
+pub(super) fn render_additions(applied: &FirewallRules, wanted: &FirewallRules) -> Option<String> {
+    let mut updated = applied.clone();
+    let mut commands = String::new();
+
+    for (instance, &task) in
+        wanted.instances.iter().filter(|(name, _)| !applied.instances.contains_key(*name))
+    {
+        if wanted.ingress_restricted.contains_key(&task) || addresses_of(wanted, task).count() > 1 {
+            return None;
+        }
+        updated.instances.insert(instance.clone(), task);
+
+        let link = host_end_name(instance);
+        let sender = format!("{} . {task}", Mac::of(task));
+        commands += &format!("add element bridge dray owners {{ \"{link}\" . {sender} }}\n");
+        commands += &format!("add element bridge dray senders {{ {sender} }}\n");
+    }
+
+    (updated == *wanted).then_some(commands)
+}
+
 /// Renders the chains that make a UDP reply come from the floating IP that a client in the cluster has asked.
 /// A server on the wildcard address answers such a client from its task's address.
 fn floating_replies(node: &Node<'_>, rules: &FirewallRules) -> String {

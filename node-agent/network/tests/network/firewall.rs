@@ -303,3 +303,29 @@ async fn foreign_tables_are_kept() {
     nft("flush ruleset");
     assert!(!lab.nodes[0].check_firewall().unwrap(), "a flushed ruleset must be detected");
 }
+
+#[tokio::test]
+async fn new_instance_needs_no_reload() {
+    let (lab, [old, new, _]) = setup().await;
+    let node = &lab.nodes[0];
+    let nft = |command: &str| {
+        let output = node.namespace().run(|| Command::new("nft").arg(command).output().unwrap()).unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let _listening = lab.outside.run(|| TcpListener::bind((OUTSIDE, 80)).unwrap()).unwrap();
+    let before = rules(&lab, &[&old]);
+    let after = FirewallRules { instances: rules(&lab, &[&old, &new]).instances, ..before.clone() };
+
+    node.apply_firewall(&before).unwrap();
+    nft("add chain ip dray witness");
+    node.update_firewall(Some(&before), &after).unwrap();
+    assert_eq!(connects(&new, (OUTSIDE, 80)), Ok(()));
+    assert!(nft("list chains").contains("witness"));
+
+    node.update_firewall(Some(&after), &before).unwrap();
+    assert!(!nft("list chains").contains("witness"), "a removal must reload");
+
+    nft("flush ruleset");
+    node.update_firewall(Some(&before), &after).unwrap();
+    assert!(node.check_firewall().unwrap());
+}
