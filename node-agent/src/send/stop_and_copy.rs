@@ -15,12 +15,14 @@ use agent_core::counters::Totals;
 use anyhow::{Context as _, Result};
 use container_checkpoint::criu::image::has_link_remaps;
 use container_checkpoint::files::TreeSender as Tree;
+use container_checkpoint::preflight::diag::peer_addresses;
 use container_network::Flow;
 use dray_linux::clock::unix_us;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{MigrationStats, MigrationStep, Side};
 use dray_model::spec::MigrationEngine;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
@@ -40,7 +42,7 @@ pub(super) async fn send_final_state(
     let (began_us, started) = (unix_us(), Instant::now());
     let id = &candidate.member.instance;
     if are_flows_stale(&dumped) {
-        dumped.flows = external_flows(source, id);
+        dumped.flows = external_flows(source, candidate);
     }
     let totals = final_totals(&source.machine, candidate);
     let SentFiles { mut trees, mut volumes, began_us: files_us, took: files } =
@@ -135,12 +137,28 @@ fn sidecar_metadata(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<Strin
 }
 
 /// Lists the frozen task's connections to hosts outside the cluster in the background. The kernel walks its whole
-/// conntrack table, which takes milliseconds even if it is empty.
-pub(super) fn external_flows(source: &MigrationSource, id: &InstanceId) -> JoinHandle<Result<Vec<Flow>>> {
-    let (machine, task) = (source.machine.clone(), source.node.task(id));
+/// conntrack table, which takes milliseconds even if it is empty, so it is asked only if there can be any.
+pub(super) fn external_flows(
+    source: &MigrationSource,
+    candidate: &DumpCandidate,
+) -> JoinHandle<Result<Vec<Flow>>> {
+    let machine = source.machine.clone();
+    let task = source.node.task(&candidate.member.instance);
+    let init = candidate.spec.init;
+
     tokio::task::spawn_blocking(move || {
         let task = task?;
-        Ok(machine.network()?.flows(task.ip, task.floating_ip.map(|ip| ip.address))?)
+        let network = machine.network()?;
+
+        // A client of a published port has an entry before it has a socket.
+        let is_published = task.template.ports().any(|port| port.publish.is_some());
+        let is_internal = |peer: &IpAddr| {
+            peer.is_loopback() || matches!(peer, IpAddr::V4(peer) if network.spec().overlay.contains(peer))
+        };
+        if !is_published && matches!(peer_addresses(init), Ok(Some(peers)) if peers.iter().all(is_internal)) {
+            return Ok(Vec::new());
+        }
+        Ok(network.flows(task.ip, task.floating_ip.map(|ip| ip.address))?)
     })
 }
 

@@ -293,7 +293,7 @@ impl Freeze {
         let sent_before = trees.sent_bytes();
         let (on_dumped, dumped) = mpsc::channel();
         let trees = spawn_blocking(move || trees.finish(volumes, &dumped));
-        let flows = external_flows(&self.source, self.id());
+        let flows = external_flows(&self.source, &self.candidate);
 
         let result = engine.dump(self, stopped.engine, checked);
         let _has_stopped_waiting = on_dumped.send(());

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
-use std::{fmt, io};
+use std::{fmt, fs, io};
 
 use rustix::net::{RecvFlags, netlink::SOCK_DIAG, recv};
 use serde::{Deserialize, Serialize};
@@ -154,6 +154,21 @@ pub fn pending_sockets(pid: i32) -> io::Result<PendingSockets> {
     let datagrams = responses.filter_map(Result::ok).flatten();
     found.unread = datagrams.map(|message| read_u32(&message, RECV_QUEUE_OFFSET)).sum();
     Ok(found)
+}
+
+/// Returns the addresses that the network namespace of `pid` has TCP connections with, or `None` if it has a
+/// UDP socket, which may talk to any.
+pub fn peer_addresses(pid: i32) -> io::Result<Option<BTreeSet<IpAddr>>> {
+    // Not every kernel has sock_diag for UDP, or IPv6.
+    let counters = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}"));
+    if !counters("sockstat")?.contains("UDP: inuse 0 ")
+        || counters("sockstat6").is_ok_and(|text| !text.contains("UDP6: inuse 0\n"))
+    {
+        return Ok(None);
+    }
+
+    let connections = tcp_sockets(pid, !(1 << LISTEN))?;
+    Ok(Some(connections.iter().map(|message| address(message, REMOTE).ip().to_canonical()).collect()))
 }
 
 /// Returns the local port and remote address of each established but unaccepted TCP connection.
