@@ -417,9 +417,16 @@ fn linked_instances(machine: &Machine) -> Result<Vec<InstanceId>> {
 }
 
 /// Releases the volumes of all other instances. A previous agent may have died after deleting their containers.
-pub(crate) fn close_volumes_except(machine: &Machine, existing: &BTreeSet<InstanceId>) -> Result<()> {
+pub(crate) fn close_volumes_except(
+    machine: &Machine,
+    existing: &BTreeSet<InstanceId>,
+    kept: &BTreeSet<VolumeDir>,
+) -> Result<()> {
     let linked = linked_instances(machine)?;
-    linked.iter().filter(|id| !existing.contains(id)).try_for_each(|id| close_volumes(machine, id, |_| true))
+    linked
+        .iter()
+        .filter(|id| !existing.contains(id))
+        .try_for_each(|id| close_volumes(machine, id, |dir| kept.contains(dir)))
 }
 
 /// Thaws any volume filesystems that a previous agent process left frozen.

@@ -46,8 +46,9 @@ pub(crate) async fn adopt(parts: &ActionContext, assignment: &Assignment) -> Res
     let instances = join_all(ids.iter().map(|id| inspect(parts, id, assignment))).await;
     let observed = ObservedState { instances: ids.iter().cloned().zip(instances).collect() };
     sweep_links(&parts.lifecycle.machine, &observed).await;
+    let known = assignment.volumes.keys().cloned().collect();
     if let Err(error) =
-        parts.lifecycle.machine.blocking(move |machine| close_volumes_except(machine, &ids)).await
+        parts.lifecycle.machine.blocking(move |machine| close_volumes_except(machine, &ids, &known)).await
     {
         tracing::warn!("failed to release the volumes of removed containers: {error:#}");
     }
