@@ -102,7 +102,11 @@ impl Case<'_> {
 
                 let downtime_us = clients.max_latency_us(during_us.start, during_us.end);
                 let turn = [downtime_us, migration.freeze_us, during_us.end - during_us.start].map(millis);
-                println!("{task}: {turn:.0?} ms, {} rounds, throttled by {} %", migration.rounds.len(), migration.throttle_percent);
+                println!(
+                    "{task}: {turn:.0?} ms, {} rounds, throttled by {} %",
+                    migration.rounds.len(),
+                    migration.throttle_percent
+                );
                 times.push(turn);
             }
         }

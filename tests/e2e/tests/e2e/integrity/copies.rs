@@ -150,7 +150,7 @@ fn campaign_replica_survives_a_failing_target() -> Result<()> {
             ensure!(cluster.wait_for_migration(&name)?.phase == "aborted");
             wait_for_self_checks(cluster, 1)?;
 
-            // The source gets no chance to repair the replica.
+            // The source gets no chance to repair the replica, though it may have replaced one on a full disk.
             cluster.cut_power(&source)?;
             if fills_up {
                 cluster.free_disk(&target)?;
@@ -161,7 +161,7 @@ fn campaign_replica_survives_a_failing_target() -> Result<()> {
                 let _too_early =
                     cluster.ctl(&["node", "off", &source]).and(cluster.ctl(&["volume", "failover", TASK]));
                 ensure!(
-                    cluster.task(TASK)?.node == target && checked_log(cluster)?.contains("good snapshot")
+                    cluster.task(TASK)?.node != source && checked_log(cluster)?.contains("good snapshot")
                 );
                 Ok(())
             })?;
