@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::{TASK, WAIT_TIMEOUT, checked_log, source_and_target, start_with, wait_for_self_checks};
 use crate::TWO_NODES;
 
-/// The size of the files of `ledger.py`.
+/// The size of the files of `overwrite.py`.
 const DATA_BYTES: u64 = 64 << 20;
 const SLOW: &str = "PAUSE, CHECK_EVERY = 0.1, 3";
 const SATURATING: &str = "PAUSE, CHECK_EVERY = 0, 300";
@@ -176,7 +176,7 @@ fn volume(name: &str, replicas: u32) -> Value {
 }
 
 fn start(cluster: &Cluster, settings: &str, replicas: u32) -> Result<()> {
-    let program = format!("{settings}\n{}", include_str!("ledger.py"));
+    let program = format!("{settings}\n{}", include_str!("overwrite.py"));
     start_with(cluster, &program, json!({}), json!([volume("data", replicas), volume("wal", replicas)]))
 }
 
