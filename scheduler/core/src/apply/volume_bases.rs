@@ -48,11 +48,21 @@ pub(super) fn release(state: &mut State, migration: &Migration) {
 /// Gives up a former primary or replica. It stays as a base if the volume is on its way to that node, or
 /// may return after a drain.
 pub(super) fn keep_or_discard(state: &mut State, volume: &mut Volume, node: NodeName, dir: VolumeDir) {
+    let is_drained = state.node(&node).is_some_and(|node| node.draining);
+    give_up(state, volume, node, dir, is_drained);
+}
+
+/// Gives up a replica whose replacement is complete. That may have taken longer than its node's drain and reboot.
+pub(super) fn keep_superseded(state: &mut State, volume: &mut Volume, node: NodeName, dir: VolumeDir) {
+    let may_return = state.node(&node).is_some_and(|node| node.draining || node.is_ready());
+    give_up(state, volume, node, dir, may_return);
+}
+
+fn give_up(state: &mut State, volume: &mut Volume, node: NodeName, dir: VolumeDir, may_return: bool) {
     let migration = state.task(&volume.id.task).and_then(|task| state.migration(task.migration?));
     let is_target = migration.is_some_and(|migration| migration.is_undecided() && migration.target == node);
-    let is_drained = state.node(&node).is_some_and(|node| node.draining);
 
-    if (is_target || is_drained) && !volume.id.is_detached() {
+    if (is_target || may_return) && !volume.id.is_detached() {
         volume.bases.push(VolumeBase { node, dir, unused_since_ms: (!is_target).then(|| state.clock_ms()) });
     } else {
         state.discard_volume(&node, dir);

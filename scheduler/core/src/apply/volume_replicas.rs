@@ -164,7 +164,7 @@ pub(super) fn is_redundant(state: &State, node: &NodeName, report: &ReplicaRepor
     report.outcome == ReplicationOutcome::Missing && replaceable(state, node, &report.dir).is_none()
 }
 
-/// Records that a volume replica has received a newer snapshot, and discards the older (retired) replica that
+/// Records that a volume replica has received a newer snapshot, and gives up the older (retired) replica that
 /// it supersedes.
 fn store(state: &mut State, mut volume: Volume, copy: VolumeReplica) {
     let node = &copy.node;
@@ -174,7 +174,7 @@ fn store(state: &mut State, mut volume: Volume, copy: VolumeReplica) {
         state.info(&volume.id, "ReplicaCaughtUp", format!("replication to {node} has resumed"));
     }
     if let Some(retired) = volume.retired_replica.take() {
-        keep_or_discard(state, &mut volume, retired.node, retired.dir);
+        volume_bases::keep_superseded(state, &mut volume, retired.node, retired.dir);
     }
     let replica = Some(copy);
     state.put_volume(Volume { replica, replication_error: None, ..volume });
