@@ -31,6 +31,7 @@ use checkpoint_process::freezer::{Freezer, FreezerError};
 use checkpoint_process::ranges::Ranges;
 use dray_linux::error::OsError;
 
+mod descriptions;
 mod direct;
 mod engine;
 mod entries;

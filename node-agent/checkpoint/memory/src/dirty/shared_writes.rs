@@ -8,9 +8,10 @@
 //! | exit, exec, fork, munmap(2), mremap(2) | a mapping is gone, or has another [`Vma::generation`] |
 //! | a mapping in any other process | the kernel counts more writable mappings |
 //! | mmap(2) that is undone before the next scan | the file's access time is no longer zero |
+//! | the same with `O_NOATIME` | the [`DescriptionWatch`] finds the flag, or a new description |
 //! | write(2), truncation, a punched hole | the kernel removes the file's capabilities, an empty set |
 //!
-//! The exception is such a brief mapping of a descriptor with `O_NOATIME` (docs/known-issues.md).
+//! A task can still erase a trace between two scans, such as by clearing that flag again (docs/known-issues.md).
 
 use std::fs::{File, FileTimes};
 use std::io;
@@ -33,6 +34,7 @@ use rustix::fs::{
     memfd_create,
 };
 
+use super::descriptions::DescriptionWatch;
 use super::direct::{RecentlyDirty, uses_direct_io};
 use super::writes::WriteTracker;
 
@@ -62,6 +64,7 @@ pub struct SharedWriteTracker {
     mappings: Vec<(i32, Vec<Vma>)>,
     /// The address of the file's `struct inode`.
     inode: u64,
+    descriptions: DescriptionWatch,
     recent: RecentlyDirty,
 }
 
@@ -79,9 +82,13 @@ impl SharedWriteTracker {
             tracker.protect_whole(spans).ok()?;
             mappings.push((tracker.pid(), list(tracker.pid(), spans).ok()?));
         }
-        let inode = common_inode(mappings.iter().flat_map(|(_, vmas)| vmas), metadata.ino())?;
 
-        let mut tracker = Self { mappings, inode, recent: RecentlyDirty::default() };
+        let pids: Vec<_> = mappers.iter().map(|mapper| mapper.tracker.pid()).collect();
+        let vmas: Vec<_> = mappings.iter().flat_map(|(_, vmas)| vmas).collect();
+        let inode = inode_of(vmas.first()?, metadata.ino())?;
+        let descriptions = DescriptionWatch::start(file, inode, &pids, &vmas).ok()?;
+
+        let mut tracker = Self { mappings, inode, descriptions, recent: RecentlyDirty::default() };
         // Another container's tracker must keep its traces.
         if !tracker.has_all_mappings().ok()? {
             return None;
@@ -129,7 +136,8 @@ impl SharedWriteTracker {
 
     /// Returns whether the file itself shows no trace of another writer than the protected mappings.
     fn is_only_writer(&self, file: &File) -> io::Result<bool> {
-        let records_access = !ioctl_getflags(file)?.contains(IFlags::NOATIME);
+        let records_access =
+            !ioctl_getflags(file)?.contains(IFlags::NOATIME) && self.descriptions.all_record_access()?;
         Ok(is_marked(file) && records_access && file.metadata()?.atime() == 0 && self.has_all_mappings()?)
     }
 
@@ -173,19 +181,10 @@ fn list(pid: i32, spans: &[Span]) -> io::Result<Vec<Vma>> {
     Ok(vmas)
 }
 
-/// Returns the inode's address, if all mappings have the file with this number, and it records accesses.
-fn common_inode<'a>(vmas: impl Iterator<Item = &'a Vma>, number: u64) -> Option<u64> {
-    let mut common = None;
-    for vma in vmas {
-        let file = KernelStruct::read("file", vma.file).ok()?;
-        let inode: u64 = file.get("f_inode").ok()?;
-        if *common.get_or_insert(inode) != inode || file.get::<i32>("f_flags").ok()? & libc::O_NOATIME != 0 {
-            return None;
-        }
-    }
-
-    let found: u64 = KernelStruct::read("inode", common?).ok()?.get("i_ino").ok()?;
-    common.filter(|_| found == number)
+/// Returns the address of the mapped inode, if it has this number.
+fn inode_of(vma: &Vma, number: u64) -> Option<u64> {
+    let inode = KernelStruct::read("file", vma.file).ok()?.follow("f_inode", "inode").ok()?;
+    (inode.get::<u64>("i_ino").ok()? == number).then_some(inode.address())
 }
 
 fn written_by(pid: i32, vmas: &[Vma], flags: u64) -> Option<Ranges> {

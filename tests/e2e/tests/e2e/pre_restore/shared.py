@@ -47,6 +47,25 @@ def map_without_atime(fd, memory):
     map_briefly(fd, memory)
 
 
+def set_noatime(fd, memory):
+    fcntl.fcntl(fd, fcntl.F_SETFL, os.O_NOATIME)
+    map_briefly(fd, memory)
+
+
+def reopen(fd, memory):
+    other = os.open(f'/proc/self/fd/{fd}', os.O_RDWR | os.O_NOATIME)
+    map_briefly(other, memory)
+    return other
+
+
+def reopen_briefly(fd, memory):
+    os.close(reopen(fd, memory))
+
+
+def use_earlier_description(fd, memory):
+    set_noatime(earlier, memory)
+
+
 def alias_briefly(fd, memory):
     page = ctypes.byref(ctypes.c_char.from_buffer(memory, AT))
     alias = ctypes.c_void_p(libc.mremap(page, 0, PAGE, MREMAP_MAYMOVE))
@@ -71,12 +90,15 @@ def create():
 # A fork affects all files, so it has a migration of its own.
 others = [store, read_into, store_and_drop, store_drop_and_load, free_page_table]
 others += [write, punch, map_briefly, map_without_atime, alias_briefly]
+others += [set_noatime, reopen, reopen_briefly, use_earlier_description]
 for number, changes in enumerate([others, [fork_briefly]]):
     files = {change: create() for change in changes}
     if fork_briefly in files:
         # With direct I/O, all of this file counts as written at first.
         sparse, direct = create(), os.open('/tmp/direct', os.O_RDWR | os.O_CREAT | os.O_DIRECT)
         os.ftruncate(sparse[0], 1 << 46)
+    else:
+        earlier = os.open(f'/proc/self/fd/{files[use_earlier_description][0]}', os.O_RDWR)
     pause(f'filled {number}')
 
     for change, (fd, memory) in files.items():
