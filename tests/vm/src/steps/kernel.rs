@@ -14,7 +14,7 @@ use std::time::Duration;
 pub(crate) const ENVIRONMENT_STEP: &str = "the VM runs Debian's stock kernel, systemd and cgroup v2 only";
 
 /// The steps of the single-VM tier, in order.
-pub const STEPS: [TestStep; 7] = [
+pub const STEPS: [TestStep; 8] = [
     TestStep { name: ENVIRONMENT_STEP, run: check_environment },
     TestStep { name: "clusterctl doctor finds all runtime requirements", run: check_host_setup },
     TestStep { name: "the kernel crates' own tests pass on this kernel", run: kernel_tests },
@@ -28,6 +28,7 @@ pub const STEPS: [TestStep; 7] = [
     },
     TestStep { name: "volumes migrate, and cgroup v2 limits their I/O", run: limits_io },
     TestStep { name: "state that only this kernel's structs show is carried", run: carries_hidden_state },
+    TestStep { name: "replicas, the page cache and large shared memory migrate", run: migrates_large_state },
 ];
 
 /// Timeout for one test binary.
@@ -132,7 +133,22 @@ fn limits_io(lab: &mut VmTestEnv) -> Result<String> {
 }
 
 fn carries_hidden_state(lab: &mut VmTestEnv) -> Result<String> {
-    for test in ["pre_restore::kernel_objects", "hidden_state::poll_and_sleep", "hidden_state::semaphore"] {
+    pass_each(
+        lab,
+        &["pre_restore::kernel_objects", "hidden_state::poll_and_sleep", "hidden_state::semaphore"],
+    )
+}
+
+fn migrates_large_state(lab: &mut VmTestEnv) -> Result<String> {
+    pass_each(
+        lab,
+        &["copies::replica_is_neither", "copies::target_caches", "pre_restore::no_write_to_shared"],
+    )
+}
+
+/// Runs end-to-end tests one by one, so that each has the whole timeout.
+fn pass_each(lab: &VmTestEnv, tests: &[&str]) -> Result<String> {
+    for test in tests {
         let output = end_to_end(lab, "", test)?;
         ensure!(output.contains("1 passed"), "{test} didn't run:\n{output}");
         println!("vm:         {test}");
