@@ -11,10 +11,12 @@ use dray_proto::time::WireTime;
 use dray_proto::v1::{Migration, MigrationPhase};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Interval between spinner frames.
 const SPINNER_INTERVAL: Duration = Duration::from_millis(80);
+/// How often the progress of a long pre-copy round is printed if stderr isn't a terminal.
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
 const SPINNER_TEMPLATE: &str = "{spinner} {wide_msg}";
 
 /// An animated line on the terminal, which is erased when it is dropped.
@@ -155,7 +157,8 @@ struct DisplayState {
     spinner: Option<Spinner>,
     /// Number of migration phases already printed.
     phases_printed: usize,
-    round: u32,
+    /// The pre-copy round whose progress was printed last, and when.
+    printed: Option<(u32, Instant)>,
 }
 
 impl MigrationDisplay {
@@ -201,20 +204,30 @@ impl MigrationDisplay {
 }
 
 impl DisplayState {
-    /// Shows the migration's current activity. Without a terminal, prints it once per pre-copy round.
+    /// Shows the migration's current activity. Without a terminal, prints only the progress of pre-copy.
     fn show_activity(&mut self, out: &mut Printer, migration: &Migration, about: &str) {
         let round = migration.progress.map_or(0, |progress| progress.round);
+        let now = Instant::now();
+        let is_due = migration.phase() == MigrationPhase::PreCopy && self.is_line_due(round, now);
+
         let doing = current_activity(migration);
         out.awaited = doing.as_ref().map_or_else(String::new, |text| format!("{about}{text}"));
         match (&mut self.spinner, doing) {
             (Some(waiting), Some(text)) => waiting.set_message(out, format!("{about}{text}")),
             (Some(_), None) => self.spinner = None,
-            (None, Some(text)) if round > self.round && migration.phase() == MigrationPhase::PreCopy => {
-                out.note(format_args!("{}: {text}", migration.task))
+            (None, Some(text)) if is_due => {
+                out.note(format_args!("{}: {text}", migration.task));
+                self.printed = Some((round, now));
             }
             (None, Some(_) | None) => {}
         }
-        self.round = self.round.max(round);
+    }
+
+    fn is_line_due(&self, round: u32, now: Instant) -> bool {
+        match self.printed {
+            Some((printed, at)) => round > printed || now >= at + PROGRESS_LINE_INTERVAL,
+            None => round > 0,
+        }
     }
 }
 
@@ -264,5 +277,20 @@ fn copying(migration: &Migration) -> String {
             let budget = migration.params.unwrap_or_default().downtime_budget.ms();
             format!("{} (budget {})", format_progress(progress), manifest_duration(budget))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_round_is_printed_repeatedly() {
+        let at = Instant::now();
+        let state = DisplayState { printed: Some((1, at)), ..DisplayState::default() };
+
+        assert!(!state.is_line_due(1, at));
+        assert!(state.is_line_due(2, at));
+        assert!(state.is_line_due(1, at + PROGRESS_LINE_INTERVAL));
     }
 }

@@ -27,10 +27,10 @@ impl ProgressReporter {
         let estimate = decision.estimate;
         let decided = TransferStatus {
             round,
-
             remaining_bytes,
             dirty_bytes_per_s: estimate.dirty_rate,
-            bandwidth_bytes_per_s: estimate.bandwidth,
+            // Before the first round, the estimate is only an assumption.
+            bandwidth_bytes_per_s: if round > 1 { estimate.bandwidth } else { 0 },
             estimated_freeze_us: micros(estimate.freeze),
             estimated_memory_us: micros(estimate.memory),
             estimated_files_us: micros(estimate.files),

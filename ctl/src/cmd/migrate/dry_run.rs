@@ -11,7 +11,7 @@ use dray_proto::time::WireTime;
 use dray_proto::v1::migration_service_client::MigrationServiceClient;
 use dray_proto::v1::{
     DirtyTracking, MigrationEstimate, MigrationParams, PreflightMigrationRequest, PreflightMigrationResponse,
-    Severity,
+    Severity, Verification,
 };
 use std::process::ExitCode;
 use std::time::Duration;
@@ -117,6 +117,8 @@ fn format_freeze_estimate(estimate: &MigrationEstimate, params: &MigrationParams
     let verdict = if (1..freeze_us).contains(&params.max_downtime.us()) {
         let limit = manifest_duration(params.max_downtime.ms());
         format!("over the maxDowntime of {limit}, so the migration would probably be aborted")
+    } else if params.verify() == Verification::Contents {
+        "plus the time to read all memory and files on both nodes, for `verify: contents`".to_owned()
     } else if freeze_us > params.downtime_budget.us() {
         format!("over the {budget} budget, which doesn't stop the migration (see --max-downtime)")
     } else if params.dirty_tracking() == DirtyTracking::None {
@@ -147,6 +149,14 @@ mod tests {
             ),
             expected
         );
+    }
+
+    #[test]
+    fn verified_freeze_is_not_promised_to_be_within_its_budget() {
+        let params = MigrationParams { verify: Verification::Contents.into(), ..MigrationParams::default() };
+        let text = format_freeze_estimate(&MigrationEstimate::default(), &params);
+
+        assert!(text.ends_with("for `verify: contents`"), "{text}");
     }
 
     #[test]
