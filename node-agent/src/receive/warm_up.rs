@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::Result;
 use container_volume::read_into_cache;
 use dray_model::assignment::{MigrationAssignment, TaskAssignment};
-use dray_model::sandbox::IoLimits;
 
 use super::MigrationTarget;
 use super::requirements::free_task_memory;
@@ -21,10 +20,7 @@ pub(super) fn warm_up_after_commit(
     migration: &MigrationAssignment,
     cache: PageCache,
 ) {
-    // Both reading the agent's pages and writing them back would bypass the limits.
-    let has_io_limits =
-        migration.task.template.containers.iter().any(|one| one.io_limits != IoLimits::default());
-    if cache.is_empty() || has_io_limits {
+    if cache.is_empty() {
         return;
     }
     let target = target.clone();
