@@ -34,7 +34,9 @@ pub fn list_cached(dir: &Path, should_continue: &dyn Fn() -> bool) -> Result<Cac
     let mut listing_bytes = 0;
 
     let mut pending = vec![".".to_owned()];
-    while let Some(path) = pending.pop().filter(|_| should_continue()) {
+    while should_continue()
+        && let Some(path) = pending.pop()
+    {
         // A file whose name isn't cached has hardly been used.
         let Ok((file, metadata)) = open(&root, &path, ResolveFlags::CACHED) else { continue };
 

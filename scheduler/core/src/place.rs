@@ -185,7 +185,6 @@ impl TaskRequirements {
         TaskRequirements {
             restore: Some(restore),
             source_node: task.node.clone(),
-
             floating_ip: Ok(task.floating_ip),
             leftovers: leftovers(state, &task.id),
             device_clashes: clashes.map(|(node, other)| (node.clone(), other.clone())).collect(),

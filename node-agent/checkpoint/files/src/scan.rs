@@ -107,7 +107,10 @@ impl TreeScan<'_> {
     fn directory(&mut self, path: &[u8], pending: &mut Vec<Vec<u8>>) -> Result<(), TreeSendError> {
         let is_unchanged = !self.plan.send.contains(path)
             && self.stamp(path).is_some_and(|stamp| stamp.settled && !stamp.needs_listing);
-        let suspects = self.suspects.as_mut().filter(|_| is_unchanged).map(|all| all.take_children(path));
+        let suspects = match &mut self.suspects {
+            Some(all) if is_unchanged => Some(all.take_children(path)),
+            _ => None,
+        };
         if suspects.as_ref().is_some_and(BTreeSet::is_empty) {
             return Ok(());
         }

@@ -78,8 +78,9 @@ pub(super) fn take(volume: &mut Volume, node: &NodeName) -> Option<VolumeDir> {
 pub(super) fn discard(state: &mut State, id: &VolumeId, node: &NodeName) -> OpResult {
     let mut volume = state.require_volume(id)?.clone();
     let is_unused = volume.base_on(node).is_some_and(|base| base.unused_since_ms.is_some());
-    let Some(dir) = take(&mut volume, node).filter(|_| is_unused) else {
-        return Err(stale(format!("volume {id} has an unused base on {node}")));
+    let dir = match take(&mut volume, node) {
+        Some(dir) if is_unused => dir,
+        Some(_) | None => return Err(stale(format!("volume {id} has an unused base on {node}"))),
     };
 
     state.discard_volume(node, dir);

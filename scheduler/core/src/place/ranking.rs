@@ -105,7 +105,7 @@ fn score<'a>(
 ) -> Result<Score<'a>, PlacementBlocker> {
     constraints.check(snapshot, node, Horizon::Now)?;
     let (needs, fit) = (&constraints.needs, constraints.fit(snapshot, node));
-    let migration = needs.restore.as_ref().filter(|_| needs.source_node.is_some());
+    let migration = if needs.source_node.is_some() { needs.restore.as_ref() } else { None };
     let loads = snapshot.load(&node.name).map(|load| (load, load.with(&constraints.demand)));
     let reserved = snapshot
         .reserved(&node.name, Horizon::Now)
