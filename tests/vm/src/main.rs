@@ -88,7 +88,7 @@ impl Tier {
     fn setup_steps(self) -> usize {
         match self {
             Tier::Kernel => 2,
-            Tier::Cluster => 4,
+            Tier::Cluster => 3,
             Tier::Reboot => 1,
         }
     }

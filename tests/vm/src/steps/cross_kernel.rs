@@ -7,11 +7,12 @@ use crate::machine::Kernel;
 use crate::steps::{
     TASK, VmTestEnv, check_precopy, client_summary, migration_summary, only_runs_on, redis_address,
 };
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 
 /// The VM with the newer kernel. `OLD_KERNEL_NODE` runs Debian 12's stock kernel.
 const NEW_KERNEL_NODE: &str = "machine-3";
 const OLD_KERNEL_NODE: &str = "machine-1";
+const SLOW_CLOCK_ATTEMPTS: u32 = 5;
 
 pub(crate) fn migrates_across_kernels(lab: &mut VmTestEnv) -> Result<String> {
     lab.cluster.ensure_on()?;
@@ -47,11 +48,25 @@ pub(crate) fn pre_restores_across_kernels(lab: &mut VmTestEnv) -> Result<String>
         ("criu", NEW_KERNEL_NODE),
         ("prerestore", OLD_KERNEL_NODE),
     ] {
-        cluster.ctl(&format!(
-            "migrate {TASK} --to {target} --engine {engine} --verify contents --wait --timeout 4m"
-        ))?;
+        migrate_with(cluster, engine, target)?;
     }
     Ok(client_summary(&counter.stop()?))
+}
+
+/// A VM's clock counts instructions, so it falls behind while the VM waits for a CPU. Pre-restore rightly
+/// refuses such a target, and only that is retried.
+fn migrate_with(cluster: &VmCluster, engine: &str, target: &str) -> Result<()> {
+    let command =
+        format!("migrate {TASK} --to {target} --engine {engine} --verify contents --wait --timeout 4m");
+    for _ in 0..SLOW_CLOCK_ATTEMPTS {
+        match cluster.ctl(&command) {
+            Err(error) if error.to_string().contains("a target whose clock runs slow") => {
+                println!("vm:         the clock of {target} has fallen behind");
+            }
+            result => return result.map(drop),
+        }
+    }
+    bail!("the clock of {target} keeps falling behind; is the host busy?")
 }
 
 /// Reboots machine 3 into the newer kernel if necessary, and returns the kernel release.
