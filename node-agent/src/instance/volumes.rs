@@ -393,7 +393,14 @@ pub(crate) fn discard(machine: &Machine, dir: &VolumeDir) -> Result<()> {
         bail!("volume is still in use by {user}");
     }
     volume::unmount(&local.mount_point())?;
-    local.remove()
+
+    let open = |(_, path)| std::fs::File::options().write(true).open(path).ok();
+    let images: Vec<_> = entries(&local.dir)?.into_iter().filter_map(open).collect();
+    local.remove()?;
+    for image in images {
+        volume::reclaim_gradually(image);
+    }
+    Ok(())
 }
 
 /// The task instance that uses a volume, if any.

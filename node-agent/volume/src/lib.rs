@@ -40,6 +40,7 @@ mod link;
 mod loop_device;
 mod mount;
 mod page_cache;
+mod reclaim;
 mod replica;
 mod replica_files;
 mod source;
@@ -67,6 +68,7 @@ pub use mount::{
     sync, thaw, unmount, usage,
 };
 pub use page_cache::{CachedFiles, list_cached, read_into_cache};
+pub use reclaim::reclaim_gradually;
 pub use replica::{LocalReplica, ReceivedRound, VolumeReplicaError, recover_replica};
 pub use source::{BlockSender, SendError};
 pub use stream::StreamError;

@@ -50,6 +50,18 @@ const DIRECT_IO: u32 = 16;
 /// I/O.
 const DEVICE_BLOCK_BYTES: u32 = 4096;
 
+/// Takes a write lease, which the kernel grants only if the file isn't open elsewhere (fcntl(2)).
+pub(crate) fn is_only_opener(file: &File) -> bool {
+    const F_SETSIG: c_int = 10;
+
+    // SAFETY: both commands take an integer.
+    let fcntl = |command, argument: c_int| unsafe { libc::fcntl(file.as_raw_fd(), command, argument) } == 0;
+    // A broken lease would otherwise send SIGIO, which is fatal.
+    fcntl(F_SETSIG, libc::SIGURG)
+        && fcntl(libc::F_SETLEASE, libc::F_WRLCK)
+        && fcntl(libc::F_SETLEASE, libc::F_UNLCK)
+}
+
 /// Returns the number of a loop device that was free at the time of the call. The kernel creates one if
 /// necessary.
 pub(crate) fn free_loop_device(control: &File) -> Result<u32> {
