@@ -15,6 +15,7 @@ use crate::engines::{Sample, free_node, timed_migration};
 use crate::report::millis;
 
 const WRITING: &str = "-R 100";
+const RECONNECTING: &str = "-R 20 --connect";
 const COPY_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
 const DEFAULT: Database = Database { shared_buffers_mib: 128, scale: 5, ballast_gib: 0, replicas: 1 };
@@ -39,20 +40,29 @@ pub(super) fn shared_buffers(case: &mut Case<'_>) -> Result<()> {
     }
 
     let cluster = case.cluster;
-    case.take_turns(|task| under_pgbench(cluster, task, WRITING, || migrate(cluster, task)))
+    for (name, pgbench_flags, flags) in [
+        ("sizes.shared-buffers", WRITING, &[][..]),
+        // These two compare all shared memory in the freeze.
+        ("sizes.shared-buffers.exits", RECONNECTING, &[]),
+        ("sizes.shared-buffers.criu", WRITING, &["--engine", "criu"]),
+    ] {
+        case.name = name;
+        case.take_turns(|task| {
+            under_pgbench(cluster, task, pgbench_flags, || migrate(cluster, task, flags))
+        })?;
+    }
+    Ok(())
 }
 
 pub(super) fn warm_start(case: &mut Case<'_>) -> Result<()> {
     const WINDOW_US: u64 = 10_000_000;
 
-    // Without a replica, the source would delete its copy, which blocks the disk that these nodes share.
-    let app = Database { scale: 64, replicas: 2, ..DEFAULT }.start(case, LARGE)?;
+    let app = Database { scale: 64, ..DEFAULT }.start(case, LARGE)?;
     let mut ratios = Vec::new();
     for _ in case.turns() {
-        let target = wait_for_snapshot(case.cluster, LARGE)?;
         let (sample, _) = under_pgbench(case.cluster, LARGE, "-S", || {
             thread::sleep(Duration::from_micros(WINDOW_US));
-            let sample = timed_migration(case.cluster, LARGE, &target, &[]);
+            let sample = migrate(case.cluster, LARGE, &[]);
             thread::sleep(Duration::from_micros(WINDOW_US));
             sample
         })?;
@@ -111,7 +121,7 @@ pub(super) fn interrupted(case: &mut Case<'_>) -> Result<()> {
         })?;
         cluster.restart(&target)?;
         ensure!(cluster.wait_for_migration(&name)?.phase == "aborted");
-        migrate(cluster, LARGE)
+        migrate(cluster, LARGE, &[])
     })?;
 
     case.add("sent", "times", &[mib(sent_bytes(cluster, &source)? - sent_before) / mib(size_bytes)]);
@@ -166,8 +176,8 @@ fn under_pgbench(
     Ok((sample, stats))
 }
 
-fn migrate(cluster: &Cluster, task: &str) -> Result<Sample> {
-    timed_migration(cluster, task, &free_node(cluster, task, &cluster.task(CLIENT_TASK)?.node)?, &[])
+fn migrate(cluster: &Cluster, task: &str, flags: &[&str]) -> Result<Sample> {
+    timed_migration(cluster, task, &free_node(cluster, task, &cluster.task(CLIENT_TASK)?.node)?, flags)
 }
 
 /// Returns the replica's node.
