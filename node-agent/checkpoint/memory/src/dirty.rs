@@ -31,7 +31,6 @@ use checkpoint_process::freezer::{Freezer, FreezerError};
 use checkpoint_process::ranges::Ranges;
 use dray_linux::error::OsError;
 
-mod descriptions;
 mod direct;
 mod engine;
 mod entries;
@@ -39,6 +38,7 @@ mod file_checksums;
 mod frames;
 pub mod maps;
 mod memfds;
+mod mmap_log;
 mod page_checksums;
 mod pagemap;
 pub mod process;
@@ -51,6 +51,7 @@ mod writes;
 
 pub use file_checksums::{FileChecksums, FilePages};
 pub use memfds::open_unnamed;
+pub use mmap_log::MmapLog;
 pub use page_checksums::{page_checksum, zero_page_checksum};
 pub use pagemap::ScannedPages;
 pub use read::{PageBatch, PageReadError, PageReadOutcome, read_file_pages, read_pages};

@@ -126,7 +126,8 @@ impl Memfds {
 
 /// Returns the paths in `/proc` of a process's descriptors and mappings that may have no name.
 fn candidates(pid: i32) -> Vec<PathBuf> {
-    let open = descriptors(pid, is_unnamed).unwrap_or_default();
+    let open = descriptors(pid, |link| link.as_os_str().as_bytes().ends_with(DELETED.as_bytes()))
+        .unwrap_or_default();
     let maps = bounded::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
     let is_unnamed = |line: &MapsLine<'_>| {
         line.name.ends_with(DELETED) && !line.name.starts_with("/SYSV")
@@ -146,11 +147,6 @@ fn id(file: &Metadata) -> [u64; 2] {
 pub fn open_unnamed(link: &Path, wanted: [u64; 2]) -> io::Result<File> {
     let same = open(link, |file, _| (id(file) == wanted).then_some(()));
     same.map(|(file, ())| file).ok_or_else(|| io::ErrorKind::NotFound.into())
-}
-
-/// Returns whether the target of a link in `/proc` looks like a memfd or a deleted file.
-pub(super) fn is_unnamed(target: &Path) -> bool {
-    target.as_os_str().as_bytes().ends_with(DELETED.as_bytes())
 }
 
 /// Opens a regular file without a name, if `wanted` accepts its metadata and its path in `/proc`.

@@ -7,18 +7,16 @@
 //! | --- | --- |
 //! | exit, exec, fork, munmap(2), mremap(2) | a mapping is gone, or has another [`Vma::generation`] |
 //! | a mapping in any other process | the kernel counts more writable mappings |
-//! | mmap(2) that is undone before the next scan | the file's access time is no longer zero |
-//! | the same with `O_NOATIME` | the [`DescriptionWatch`] finds the flag, or a new description |
+//! | mmap(2) that is undone before the next scan | a record in the [`MmapLog`] |
 //! | write(2), truncation, a punched hole | the kernel removes the file's capabilities, an empty set |
-//!
-//! A task can still erase a trace between two scans, such as by clearing that flag again (docs/known-issues.md).
+//! | the same, if the task sets those again | an inotify event |
 
-use std::fs::{File, FileTimes};
+use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::sync::LazyLock;
-use std::time::{Instant, UNIX_EPOCH};
+use std::time::Instant;
 
 use checkpoint_process::kernel::KernelStruct;
 use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
@@ -30,12 +28,12 @@ use checkpoint_process::vmas::{self, Vma};
 use procfs::process::Process;
 use procfs::{Current as _, Meminfo};
 use rustix::fs::{
-    IFlags, MemfdFlags, XattrFlags, fgetxattr, fremovexattr, fsetxattr, ftruncate, ioctl_getflags,
-    memfd_create,
+    MemfdFlags, XattrFlags, fgetxattr, fremovexattr, fsetxattr, ftruncate, inotify, memfd_create,
 };
+use rustix::io::ioctl_fionread;
 
-use super::descriptions::DescriptionWatch;
 use super::direct::{RecentlyDirty, uses_direct_io};
+use super::mmap_log::MmapLog;
 use super::writes::WriteTracker;
 
 const CAPABILITIES: &str = "security.capability";
@@ -64,14 +62,14 @@ pub struct SharedWriteTracker {
     mappings: Vec<(i32, Vec<Vma>)>,
     /// The address of the file's `struct inode`.
     inode: u64,
-    descriptions: DescriptionWatch,
+    attribute_events: OwnedFd,
     recent: RecentlyDirty,
 }
 
 impl SharedWriteTracker {
     /// Starts tracking, after which the caller must compare all pages once. Returns `None` if that is
-    /// impossible, or not worth it. `file` must be open with `O_NOATIME`.
-    pub fn start(file: &File, mappers: &[Mapper<'_>]) -> Option<Self> {
+    /// impossible, or not worth it.
+    pub fn start(file: &File, mappers: &[Mapper<'_>], log: &mut MmapLog) -> Option<Self> {
         let metadata = file.metadata().ok()?;
         if !is_worth_tracking(metadata.blocks() * 512, mappers) {
             return None;
@@ -83,25 +81,15 @@ impl SharedWriteTracker {
             mappings.push((tracker.pid(), list(tracker.pid(), spans).ok()?));
         }
 
-        let pids: Vec<_> = mappers.iter().map(|mapper| mapper.tracker.pid()).collect();
-        let vmas: Vec<_> = mappings.iter().flat_map(|(_, vmas)| vmas).collect();
-        let inode = inode_of(vmas.first()?, metadata.ino())?;
-        let descriptions = DescriptionWatch::start(file, inode, &pids, &vmas).ok()?;
+        let first = mappings.iter().find_map(|(_, vmas)| vmas.first())?;
+        let inode = inode_of(first, metadata.ino())?;
+        log.watch(&metadata).ok()?;
+        let attribute_events = mark(file).ok()?;
 
-        let mut tracker = Self { mappings, inode, descriptions, recent: RecentlyDirty::default() };
-        // Another container's tracker must keep its traces.
-        if !tracker.has_all_mappings().ok()? {
-            return None;
-        }
-
-        // These wait for a write in progress.
-        Self::unmark(file);
-        fsetxattr(file, CAPABILITIES, NO_CAPABILITIES.as_flattened(), XattrFlags::CREATE).ok()?;
-        file.set_times(FileTimes::new().set_accessed(UNIX_EPOCH)).ok()?;
-
+        let mut tracker = Self { mappings, inode, attribute_events, recent: RecentlyDirty::default() };
         let all = Span::new(0, metadata.len().next_multiple_of(PAGE_BYTES));
         tracker.note_direct_reads(&Ranges::from_iter([all]));
-        tracker.is_only_writer(file).ok()?.then_some(tracker)
+        tracker.is_only_writer(file, log).ok()?.then_some(tracker)
     }
 
     /// Removes the attribute that tracking has given the file.
@@ -113,20 +101,20 @@ impl SharedWriteTracker {
 
     /// Returns the written pages by offset, and protects them again. `None` means that a write may have
     /// been missed, and that this tracker must be dropped.
-    pub fn scan(&mut self, file: &File) -> Option<Ranges> {
+    pub fn scan(&mut self, file: &File, log: &mut MmapLog) -> Option<Ranges> {
         let again = self.recent.pages_to_recheck(Instant::now());
-        let written = self.written(file, flag::PROTECT)?;
+        let written = self.written(file, log, flag::PROTECT)?;
         self.note_direct_reads(&written);
         Some(written.union(&again))
     }
 
     /// Like [`Self::scan`], but protects nothing.
-    pub fn scan_frozen(&mut self, file: &File) -> Option<Ranges> {
-        Some(self.written(file, 0)?.union(&self.recent.pages_to_recheck(Instant::now())))
+    pub fn scan_frozen(&mut self, file: &File, log: &mut MmapLog) -> Option<Ranges> {
+        Some(self.written(file, log, 0)?.union(&self.recent.pages_to_recheck(Instant::now())))
     }
 
-    fn written(&self, file: &File, flags: u64) -> Option<Ranges> {
-        if !self.is_only_writer(file).ok()? {
+    fn written(&self, file: &File, log: &mut MmapLog, flags: u64) -> Option<Ranges> {
+        if !self.is_only_writer(file, log).ok()? {
             return None;
         }
 
@@ -134,11 +122,10 @@ impl SharedWriteTracker {
         parts.into_iter().try_fold(Ranges::new(), |all, part| Some(all.union(&part?)))
     }
 
-    /// Returns whether the file itself shows no trace of another writer than the protected mappings.
-    fn is_only_writer(&self, file: &File) -> io::Result<bool> {
-        let records_access =
-            !ioctl_getflags(file)?.contains(IFlags::NOATIME) && self.descriptions.all_record_access()?;
-        Ok(is_marked(file) && records_access && file.metadata()?.atime() == 0 && self.has_all_mappings()?)
+    /// Returns whether there is no trace of another writer than the protected mappings.
+    fn is_only_writer(&self, file: &File, log: &mut MmapLog) -> io::Result<bool> {
+        let has_kept_mark = is_marked(file) && ioctl_fionread(&self.attribute_events)? == 0;
+        Ok(has_kept_mark && !log.may_have_mapped(&file.metadata()?) && self.has_all_mappings()?)
     }
 
     fn has_all_mappings(&self) -> io::Result<bool> {
@@ -152,6 +139,17 @@ impl SharedWriteTracker {
             self.recent.record(Instant::now(), written.clone());
         }
     }
+}
+
+/// Gives the file empty capabilities, and returns an inotify descriptor that reports later attribute changes.
+fn mark(file: &File) -> io::Result<OwnedFd> {
+    // These wait for a write in progress.
+    SharedWriteTracker::unmark(file);
+    fsetxattr(file, CAPABILITIES, NO_CAPABILITIES.as_flattened(), XattrFlags::CREATE)?;
+
+    let events = inotify::init(inotify::CreateFlags::CLOEXEC)?;
+    inotify::add_watch(&events, format!("/proc/self/fd/{}", file.as_raw_fd()), inotify::WatchFlags::ATTRIB)?;
+    Ok(events)
 }
 
 fn is_marked(file: &File) -> bool {

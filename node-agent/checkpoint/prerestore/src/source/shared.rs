@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use checkpoint_memory::dirty::{
-    FileChecksums, FilePages, PageReadError, SharedWriteTracker, page_checksum, read_file_pages,
+    FileChecksums, FilePages, MmapLog, PageReadError, SharedWriteTracker, page_checksum, read_file_pages,
     zero_page_checksum,
 };
 use checkpoint_memory::pages::FIRST_MEMFD_NUMBER;
@@ -33,6 +33,7 @@ const MAPPED_PAGES_MAX: usize = (256 << 30) / PAGE;
 pub(super) struct SharedFiles {
     files: BTreeMap<Inode, SharedFile>,
     count: u32,
+    mmaps: MmapLog,
     pub(super) compare_time: Duration,
 }
 
@@ -73,8 +74,8 @@ impl SharedFiles {
     pub(super) fn compare_running(&mut self, processes: &BTreeMap<Id, Original>) {
         let started = Instant::now();
         for file in self.files.values_mut() {
-            if file.compare_written(SharedWriteTracker::scan).is_none() {
-                file.tracker = file.track(processes);
+            if file.compare_written(|tracker, file| tracker.scan(file, &mut self.mmaps)).is_none() {
+                file.tracker = file.track(processes, &mut self.mmaps);
                 let _unmapped_meanwhile = file.compare_all(false);
             }
         }
@@ -84,7 +85,7 @@ impl SharedFiles {
     #[instrument(level = "debug", skip_all)]
     pub(super) fn compare_frozen(&mut self) -> io::Result<()> {
         for file in self.files.values_mut() {
-            if file.compare_written(SharedWriteTracker::scan_frozen).is_none() {
+            if file.compare_written(|tracker, file| tracker.scan_frozen(file, &mut self.mmaps)).is_none() {
                 tracing::debug!(bytes = file.present.bytes(), "comparing all of a shared memory file");
                 file.compare_all(true)?;
             }
@@ -155,18 +156,21 @@ impl SharedFile {
         }
     }
 
-    fn track(&self, processes: &BTreeMap<Id, Original>) -> Option<SharedWriteTracker> {
+    fn track(&self, processes: &BTreeMap<Id, Original>, mmaps: &mut MmapLog) -> Option<SharedWriteTracker> {
         let original = self.original.as_ref()?;
         let mappers: Vec<_> = processes.values().map(|one| one.as_mapper_of(original.inode())).collect();
         let file = original.open().ok()?;
-        let tracker = SharedWriteTracker::start(&file, &mappers)?;
+        let tracker = SharedWriteTracker::start(&file, &mappers, mmaps)?;
 
         // The comparison covers only the size that the scan has found.
         (file.metadata().ok()?.len() == original.metadata.len()).then_some(tracker)
     }
 
     /// Returns `None`, and ends the tracking, if a write may have been missed.
-    fn compare_written(&mut self, scan: fn(&mut SharedWriteTracker, &File) -> Option<Ranges>) -> Option<()> {
+    fn compare_written(
+        &mut self,
+        scan: impl FnOnce(&mut SharedWriteTracker, &File) -> Option<Ranges>,
+    ) -> Option<()> {
         let mut tracker = self.tracker.take()?;
         let original = self.original.as_ref()?;
         let file = original.open().ok()?;

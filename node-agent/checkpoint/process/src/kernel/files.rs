@@ -6,8 +6,8 @@ use std::sync::OnceLock;
 
 use rustix::fs::{Mode, OFlags, open};
 
+use super::KernelThread;
 use super::memory::{Address, POINTER_BYTES, cached};
-use super::{KernelStruct, KernelThread};
 
 /// How many datagrams of a socket are searched for an empty one.
 const SEARCHED_DATAGRAMS_MAX: usize = 1024;
@@ -71,11 +71,6 @@ impl KernelThread {
     pub fn is_linkable(self, fd: i32) -> io::Result<bool> {
         static FLAG: OnceLock<u32> = OnceLock::new();
         Ok(self.inode_state(fd)? & cached(&FLAG, linkable_flag)? != 0)
-    }
-
-    /// Copies the `struct file` of an open descriptor.
-    pub fn read_file(self, fd: i32) -> io::Result<KernelStruct> {
-        KernelStruct::read("file", self.file(fd)?.0)
     }
 
     fn inode_state(self, fd: i32) -> io::Result<u32> {

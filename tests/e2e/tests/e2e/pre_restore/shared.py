@@ -2,7 +2,7 @@
 import fcntl, mmap
 
 SIZE, PAGE, AT = 64 << 20, 4096, 10 << 20
-MREMAP_MAYMOVE, FS_IOC_SETFLAGS, FS_NOATIME_FL = 1, 0x40086602, 0x80
+MREMAP_MAYMOVE = 1
 libc.mremap.restype = ctypes.c_void_p
 
 
@@ -43,27 +43,28 @@ def map_briefly(fd, memory):
 
 
 def map_without_atime(fd, memory):
-    fcntl.ioctl(fd, FS_IOC_SETFLAGS, FS_NOATIME_FL.to_bytes(8, 'little'))
-    map_briefly(fd, memory)
-
-
-def set_noatime(fd, memory):
     fcntl.fcntl(fd, fcntl.F_SETFL, os.O_NOATIME)
     map_briefly(fd, memory)
+    fcntl.fcntl(fd, fcntl.F_SETFL, 0)
 
 
-def reopen(fd, memory):
-    other = os.open(f'/proc/self/fd/{fd}', os.O_RDWR | os.O_NOATIME)
-    map_briefly(other, memory)
-    return other
+def map_and_restore_times(fd, memory):
+    before = os.stat(fd)
+    map_briefly(fd, memory)
+    os.utime(fd, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+def write_and_restore_attributes(fd, memory):
+    before = {name: os.getxattr(fd, name) for name in os.listxattr(fd)}
+    write(fd, memory)
+    for name, value in before.items():
+        os.setxattr(fd, name, value)
 
 
 def reopen_briefly(fd, memory):
-    os.close(reopen(fd, memory))
-
-
-def use_earlier_description(fd, memory):
-    set_noatime(earlier, memory)
+    other = os.open(f'/proc/self/fd/{fd}', os.O_RDWR | os.O_NOATIME)
+    map_briefly(other, memory)
+    os.close(other)
 
 
 def alias_briefly(fd, memory):
@@ -90,15 +91,13 @@ def create():
 # A fork affects all files, so it has a migration of its own.
 others = [store, read_into, store_and_drop, store_drop_and_load, free_page_table]
 others += [write, punch, map_briefly, map_without_atime, alias_briefly]
-others += [set_noatime, reopen, reopen_briefly, use_earlier_description]
+others += [map_and_restore_times, write_and_restore_attributes, reopen_briefly]
 for number, changes in enumerate([others, [fork_briefly]]):
     files = {change: create() for change in changes}
     if fork_briefly in files:
         # With direct I/O, all of this file counts as written at first.
         sparse, direct = create(), os.open('/tmp/direct', os.O_RDWR | os.O_CREAT | os.O_DIRECT)
         os.ftruncate(sparse[0], 1 << 46)
-    else:
-        earlier = os.open(f'/proc/self/fd/{files[use_earlier_description][0]}', os.O_RDWR)
     pause(f'filled {number}')
 
     for change, (fd, memory) in files.items():
