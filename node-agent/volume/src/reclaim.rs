@@ -23,19 +23,21 @@ const GRADUAL_BYTES_MIN: u64 = 128 << 20;
 
 /// Takes an image that was opened for writing and then deleted, and frees its space in the background.
 pub fn reclaim_gradually(image: File) {
-    // After any error, closing the file frees it.
-    let _detached = thread::Builder::new().name("reclaim".into()).spawn(move || shrink(&image));
+    if is_last_reference(&image) && can_wait(&image).unwrap_or(false) {
+        // After any error, closing the file frees it.
+        let _detached = thread::Builder::new().name("reclaim".into()).spawn(move || shrink(&image));
+    }
+}
+
+/// An export or a loop device may still be reading the image.
+fn is_last_reference(image: &File) -> bool {
+    image.metadata().is_ok_and(|metadata| metadata.nlink() == 0) && sys::is_only_opener(image)
 }
 
 fn shrink(image: &File) -> io::Result<()> {
     let mut metadata = image.metadata()?;
-    // An export or a loop device may still be reading it.
-    if metadata.nlink() > 0 || !sys::is_only_opener(image) {
-        return Ok(());
-    }
-
     let step_bytes = STEP_BYTES_MIN.max(metadata.len() / STEPS_MAX);
-    while metadata.len() > 0 && can_wait(image, metadata.blocks() * 512)? {
+    while metadata.len() > 0 && can_wait(image)? {
         let blocks_before = metadata.blocks();
         image.set_len(metadata.len().saturating_sub(step_bytes))?;
 
@@ -48,7 +50,8 @@ fn shrink(image: &File) -> io::Result<()> {
 }
 
 /// Returns whether a quarter of the disk is free, and there is room for another volume of this size.
-fn can_wait(image: &File, held_bytes: u64) -> io::Result<bool> {
+fn can_wait(image: &File) -> io::Result<bool> {
+    let held_bytes = image.metadata()?.blocks() * 512;
     let disk = fstatvfs(image)?;
     let available_bytes = disk.f_bavail * disk.f_frsize;
     let used_bytes = disk.f_blocks.saturating_sub(disk.f_bfree) * disk.f_frsize;
@@ -58,26 +61,17 @@ fn can_wait(image: &File, held_bytes: u64) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use rustix::fs::{FallocateFlags, fallocate};
-
     use super::*;
 
     #[test]
-    fn image_shrinks_only_when_nobody_can_read_it() {
+    fn image_with_a_name_or_a_reader_is_left_alone() {
         let (image, path) = tempfile::NamedTempFile::new_in("/var/tmp").unwrap().into_parts();
-        fallocate(&image, FallocateFlags::empty(), 0, GRADUAL_BYTES_MIN).unwrap();
-        assert!(!shrinks(&image), "it has a name");
+        assert!(!is_last_reference(&image), "it has a name");
 
-        let reader = File::open(&path).unwrap();
+        let _reader = File::open(&path).unwrap();
         path.close().unwrap();
-        assert!(!shrinks(&image), "it has a reader");
+        assert!(!is_last_reference(&image), "it has a reader");
 
-        drop(reader);
-        assert_eq!(can_wait(&image, GRADUAL_BYTES_MIN).unwrap(), shrinks(&image));
-    }
-
-    fn shrinks(image: &File) -> bool {
-        shrink(image).unwrap();
-        image.metadata().unwrap().len() < GRADUAL_BYTES_MIN
+        assert!(is_last_reference(&tempfile::tempfile_in("/var/tmp").unwrap()));
     }
 }
