@@ -14,6 +14,7 @@ use super::{Case, LARGE, SMALL};
 use crate::engines::{Sample, free_node, timed_migration};
 use crate::report::millis;
 
+const READING: &str = "-S";
 const WRITING: &str = "-R 100";
 const RECONNECTING: &str = "-R 20 --connect";
 const COPY_TIMEOUT: Duration = Duration::from_secs(20 * 60);
@@ -60,7 +61,7 @@ pub(super) fn warm_start(case: &mut Case<'_>) -> Result<()> {
     let app = Database { scale: 64, ..DEFAULT }.start(case, LARGE)?;
     let mut ratios = Vec::new();
     for _ in case.turns() {
-        let (sample, _) = under_pgbench(case.cluster, LARGE, "-S", || {
+        let (sample, _) = under_pgbench(case.cluster, LARGE, READING, || {
             thread::sleep(Duration::from_micros(WINDOW_US));
             let sample = migrate(case.cluster, LARGE, &[]);
             thread::sleep(Duration::from_micros(WINDOW_US));
@@ -170,7 +171,7 @@ fn under_pgbench(
     let mut totals = postgres::query_totals(&app)?;
     totals.transactions -= earlier;
     let stats = postgres::pgbench_stats(&app, &summary, totals)?;
-    if flags == WRITING {
+    if flags != READING {
         postgres::verify_consistency(&stats, totals)?;
     }
     Ok((sample, stats))
