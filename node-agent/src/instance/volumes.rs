@@ -21,6 +21,7 @@ use container_volume::{AttachError, GrowError, LoopDevice, MountError, Provision
 use dray_model::VolumeDir;
 use dray_model::assignment::{TaskAssignment, VolumeAssignment};
 use dray_model::ids::InstanceId;
+use dray_model::sandbox::IoLimits;
 use dray_model::spec::VolumeMount;
 use rustix::fs::{major, minor, stat};
 use std::collections::{BTreeMap, BTreeSet};
@@ -150,6 +151,11 @@ pub(crate) fn attach_volume(image: &Path, minor: u32) -> Result<LoopDevice, Atta
         Err(AttachError::Taken { .. }) => LoopDevice::ensure_at(image, any_loop_minor()),
         attached => attached,
     }
+}
+
+/// Both reading the pages that the target's agent has cached and writing them back would bypass I/O limits.
+pub(crate) fn may_warm_up(task: &TaskAssignment) -> bool {
+    task.template.containers.iter().all(|container| container.io_limits == IoLimits::default())
 }
 
 /// Whether processes may notice that files in a mounted volume are opened, by an inotify watch or a lease.

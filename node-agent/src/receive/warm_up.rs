@@ -8,7 +8,7 @@ use dray_model::assignment::{MigrationAssignment, TaskAssignment};
 
 use super::MigrationTarget;
 use super::requirements::free_task_memory;
-use crate::instance::{notices_opens, volumes};
+use crate::instance::{may_warm_up, notices_opens, volumes};
 use crate::transfer::PageCache;
 
 /// Leaves the disk and the CPUs to the requests that have waited through the freeze.
@@ -20,7 +20,7 @@ pub(super) fn warm_up_after_commit(
     migration: &MigrationAssignment,
     cache: PageCache,
 ) {
-    if cache.is_empty() {
+    if cache.is_empty() || !may_warm_up(&migration.task) {
         return;
     }
     let target = target.clone();

@@ -17,7 +17,7 @@ use super::throttle::Throttle;
 use super::transient::TransientBlockers;
 use super::trees::FileSender;
 use crate::clock::micros;
-use crate::instance::lift_io_limits;
+use crate::instance::{lift_io_limits, may_warm_up};
 use crate::transfer::OutboxItem;
 use agent_core::InstanceEvent;
 use agent_core::connections::ConnectionScaler;
@@ -30,7 +30,6 @@ use container_checkpoint::preflight::ObjectCounts;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::{InstanceId, MigrationId};
 use dray_model::migration::{FreezeTrigger, PreCopyRound};
-use dray_model::sandbox::IoLimits;
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -262,7 +261,7 @@ impl Precopy {
             sent => sent?,
         }
         self.trees.send_while(&should_continue)?;
-        if number == 1 && self.migration.as_ref().is_some_and(may_warm_up) {
+        if number == 1 && self.migration.as_ref().is_some_and(|migration| may_warm_up(&migration.task)) {
             self.trees.send_page_cache(&should_continue)?;
         }
         // Wait until the target has stored the pages that were sent on the parallel streams.
@@ -374,9 +373,4 @@ fn freeze_instruction(source: &MigrationSource, migration: Option<MigrationId>) 
 /// current pre-copy round is cut short.
 fn is_urgent(source: &MigrationSource, migration: Option<MigrationId>) -> bool {
     freeze_instruction(source, migration) == FreezeTrigger::Now
-}
-
-/// Both reading the pages that the target's agent has cached and writing them back would bypass I/O limits.
-fn may_warm_up(migration: &MigrationAssignment) -> bool {
-    migration.task.template.containers.iter().all(|container| container.io_limits == IoLimits::default())
 }
