@@ -177,7 +177,8 @@ fn volume(name: &str, replicas: u32) -> Value {
 
 fn start(cluster: &Cluster, settings: &str, replicas: u32) -> Result<()> {
     let program = format!("{settings}\n{}", include_str!("overwrite.py"));
-    start_with(cluster, &program, json!({}), json!([volume("data", replicas), volume("wal", replicas)]))
+    let migration = json!({ "downtimeBudget": "1s" });
+    start_with(cluster, &program, migration, json!([volume("data", replicas), volume("wal", replicas)]))
 }
 
 fn migrate(cluster: &Cluster, verify: &str) -> Result<Migration> {
