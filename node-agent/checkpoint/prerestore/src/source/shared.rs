@@ -166,27 +166,26 @@ impl SharedFile {
         (file.metadata().ok()?.len() == original.metadata.len()).then_some(tracker)
     }
 
-    /// Returns `None`, and ends the tracking, if a write may have been missed.
+    /// Returns `None` if a write may have been missed. The tracker stays even then, because dropping it would
+    /// lengthen a freeze by an RCU grace period.
     fn compare_written(
         &mut self,
         scan: impl FnOnce(&mut SharedWriteTracker, &File) -> Option<Ranges>,
     ) -> Option<()> {
-        let mut tracker = self.tracker.take()?;
+        let tracker = self.tracker.as_mut()?;
         let original = self.original.as_ref()?;
         let file = original.open().ok()?;
 
         // A mapping may extend beyond the file.
         let whole = Span::new(0, original.metadata.len().next_multiple_of(PAGE_BYTES));
-        let written: Ranges = scan(&mut tracker, &file)?.within(whole).collect();
+        let written: Ranges = scan(tracker, &file)?.within(whole).collect();
         if written.bytes() > self.present.bytes() {
             // This skips the holes, of which a task can have exabytes.
-            self.tracker = Some(tracker);
             return self.compare_all(false).ok();
         }
 
         self.unsent = self.unsent.union(&self.checksums.changed(&file, &written).ok()?);
         self.present = self.present.union(&self.unsent);
-        self.tracker = Some(tracker);
         Some(())
     }
 
