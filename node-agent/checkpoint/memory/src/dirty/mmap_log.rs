@@ -54,7 +54,10 @@ impl MmapLog {
     fn read_records(&mut self) -> Option<()> {
         for ring in &mut self.rings {
             let before = ring.read_full().ok()?;
+            // A ring could be refilled as fast as it is read.
+            let mut budget_bytes = 2 * RING_BYTES;
             while let Some(record) = ring.next_record() {
+                budget_bytes = budget_bytes.checked_sub(record.len())?;
                 let Record::Mmap2(mapping) = record.parse_record().ok()? else { return None };
                 self.undisturbed.remove(&(makedev(mapping.maj()?, mapping.min()?), mapping.ino()?));
             }
