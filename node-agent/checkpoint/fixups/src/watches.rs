@@ -11,12 +11,13 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use rustix::fs::{
-    AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, fstat, major, makedev, minor, open, openat2,
-    readlinkat, stat, statat,
+    AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, fstat, major, minor, open, openat2, readlinkat,
+    stat, statat,
 };
 use rustix::io::Errno;
 
 use checkpoint_process::freezer::Freezer;
+use checkpoint_process::kernel::stat_device;
 use dray_linux::process::descriptors;
 
 /// Maximum total size of the directory paths queued in the search for inotify-watched files. Bounds memory
@@ -91,13 +92,6 @@ fn fdinfo_device(device: u64) -> u64 {
 #[must_use]
 pub fn watched_devices(pids: &[i32]) -> BTreeSet<u64> {
     pids.iter().flat_map(|pid| watched_by(*pid)).map(|(device, _)| stat_device(device)).collect()
-}
-
-/// Converts a device number from the encoding in `fdinfo` to that of stat(2).
-#[must_use]
-pub fn stat_device(device: u64) -> u64 {
-    let device = u32::try_from(device).unwrap_or(0);
-    makedev(device >> 20, device & 0xf_ffff)
 }
 
 /// Returns the files that one process watches with inotify.

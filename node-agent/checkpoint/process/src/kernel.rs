@@ -14,6 +14,7 @@ use std::io;
 use std::ops::Range;
 
 use procfs::process::Process;
+use rustix::fs::makedev;
 
 pub use aio::AioRequests;
 use dray_linux::bpf::IteratorScope;
@@ -32,6 +33,13 @@ pub struct KernelThread {
 /// Loads the BPF programs. That is slow the first time, so call this before a container is frozen.
 pub fn ensure_readable() -> io::Result<()> {
     Programs::get().map(drop)
+}
+
+/// Converts a device number from the kernel's own encoding, which `fdinfo` also shows, to that of stat(2).
+#[must_use]
+pub fn stat_device(device: u64) -> u64 {
+    let device = u32::try_from(device).unwrap_or(0);
+    makedev(device >> 20, device & 0xf_ffff)
 }
 
 impl KernelThread {
@@ -61,6 +69,23 @@ impl KernelThread {
 
         let signals = self.task.follow("task_struct", "signal")?;
         Ok(signals.member("signal_struct", "flags")?.read_u32()? & SIGNAL_STOP_STOPPED != 0)
+    }
+
+    /// Returns whether anything but the process's own threads holds a reference to its address space, as
+    /// process_vm_writev(2) and a write to `/proc/PID/mem` do while they run.
+    pub fn is_memory_borrowed(self) -> io::Result<bool> {
+        let memory = self.task.follow("task_struct", "mm")?;
+        if memory.is_null() {
+            return Ok(false);
+        }
+
+        let threads = self.task.follow("task_struct", "signal")?.member("signal_struct", "live")?;
+        let users = memory.member("mm_struct", "mm_users")?;
+
+        // A thread that starts or exits meanwhile must not hide another user.
+        let threads_before = threads.read_u32()?;
+        let users = users.read_u32()?;
+        Ok(users > threads_before.min(threads.read_u32()?))
     }
 
     /// Returns the host IDs of the threads of a frozen process for which `inspect` finds something.

@@ -75,7 +75,7 @@ impl Watch {
 
         Some(Self {
             number: field("wd:")?.cast_signed(),
-            device: watches::stat_device(device),
+            device: checkpoint_process::kernel::stat_device(device),
             inode,
             mask: field("mask:")?,
         })

@@ -1,5 +1,6 @@
 //! Dirty tracking for processes that use direct I/O (`O_DIRECT`, aio(7)). A device writes to their memory by
-//! DMA, which page tables don't record.
+//! DMA, which page tables don't record. The same goes for process_vm_writev(2), which writes through the
+//! kernel's own mapping.
 //!
 //! The kernel marks a page dirty when it pins the page, before the read starts. A scan between that moment
 //! and the end of the read clears the mark and write-protects the page, so the device's later writes are
@@ -14,9 +15,9 @@
 //! ([`super::page_checksums`]).
 
 use std::collections::VecDeque;
-use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use checkpoint_process::kernel::KernelThread;
 use checkpoint_process::ranges::Ranges;
@@ -84,18 +85,32 @@ pub(super) fn wait_for_reads<'a>(processes: impl Iterator<Item = &'a mut Recentl
     }
 }
 
-/// Whether the process uses direct I/O, so that a device may write to its memory. Returns false if `/proc`
-/// can't be read, which means that the process is exiting.
-pub(super) fn uses_direct_io(pid: i32) -> bool {
+/// Whether a page that was pinned before this call may still be written. Returns false if the process is
+/// exiting.
+pub(super) fn may_have_pinned_pages(pid: i32) -> bool {
+    let ask_kernel = || {
+        let thread = KernelThread::get(pid)?;
+        Ok(thread.uses_aio()? || memory_stays_borrowed(thread)?)
+    };
+    has_direct_file(pid) || ask_kernel().unwrap_or_else(|error| !is_process_gone(&error))
+}
+
+/// Waits a moment, because readers such as ps(1) borrow it too.
+fn memory_stays_borrowed(thread: KernelThread) -> io::Result<bool> {
+    for _ in 0..5 {
+        if !thread.is_memory_borrowed()? {
+            return Ok(false);
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Ok(true)
+}
+
+fn has_direct_file(pid: i32) -> bool {
     // Sockets, pipes and the like involve no DMA into process memory.
     let files = descriptors(pid, Path::is_absolute).unwrap_or_default();
     let info = |fd| fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")).unwrap_or_default();
-    let uses_aio = || {
-        KernelThread::get(pid)
-            .and_then(KernelThread::uses_aio)
-            .unwrap_or_else(|error| !is_process_gone(&error))
-    };
-    files.into_iter().any(|fd| is_direct(&info(fd))) || uses_aio()
+    files.into_iter().any(|fd| is_direct(&info(fd)))
 }
 
 /// Whether the fdinfo text shows a file opened for reading with `O_DIRECT` (proc_pid_fdinfo(5)). Write-only
@@ -147,19 +162,37 @@ mod tests {
         for (requests, expected) in [(0, false), (8, true)] {
             let setup = libc::SYS_io_setup;
             let script =
-                format!("$ring = pack 'Q', 0; syscall({setup}, {requests}, $ring); $| = 1; print 1; <STDIN>");
-            let mut perl = Command::new("perl")
-                .args(["-e", &script])
-                .stdin(Stdio::piped())
-                .stdout(Stdio::piped())
-                .spawn()
-                .unwrap();
-            perl.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
-
-            let found = uses_direct_io(perl.id().cast_signed());
-
-            perl.wait().unwrap();
-            assert_eq!(found, expected);
+                format!("$ring = pack 'Q', 0; syscall({setup}, {requests}, $ring); print 1; sleep 60");
+            assert!(is_ever_found(&script, expected), "{requests} requests");
         }
+    }
+
+    #[test]
+    fn process_vm_writev_counts_as_direct_io() {
+        let write = libc::SYS_process_vm_writev;
+        let script = format!(
+            "$data = 'x' x 16e6; $iov = pack 'PQ', $data, 16e6; print 1; alarm 60;
+            syscall({write}, 0 + $$, $iov, 1, $iov, 1, 0) while 1"
+        );
+        assert!(is_ever_found(&script, true));
+    }
+
+    /// Asks repeatedly once the script has printed, because the answer holds only for a moment.
+    fn is_ever_found(script: &str, expected: bool) -> bool {
+        let mut perl = Command::new("perl")
+            .args(["-e", "$| = 1;", "-e", script])
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        perl.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+
+        let is_found = (0..1000).any(|_| {
+            std::thread::sleep(Duration::from_millis(5));
+            may_have_pinned_pages(perl.id().cast_signed()) == expected
+        });
+
+        perl.kill().unwrap();
+        perl.wait().unwrap();
+        is_found
     }
 }

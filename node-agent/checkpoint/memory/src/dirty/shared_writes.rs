@@ -11,14 +11,14 @@
 //! | write(2), truncation, a punched hole | the kernel removes the file's capabilities, an empty set |
 //! | the same, if the task sets those again | an inotify event |
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::sync::LazyLock;
 use std::time::Instant;
 
-use checkpoint_process::kernel::KernelStruct;
+use checkpoint_process::kernel::{KernelStruct, stat_device};
 use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
 use checkpoint_process::sys::mapped::MappedFile;
 use checkpoint_process::sys::pagemap::{PageRegion, PagemapScan, category, flag};
@@ -32,7 +32,7 @@ use rustix::fs::{
 };
 use rustix::io::ioctl_fionread;
 
-use super::direct::{RecentlyDirty, uses_direct_io};
+use super::direct::{RecentlyDirty, may_have_pinned_pages};
 use super::mmap_log::MmapLog;
 use super::writes::WriteTracker;
 
@@ -81,8 +81,7 @@ impl SharedWriteTracker {
             mappings.push((tracker.pid(), list(tracker.pid(), spans).ok()?));
         }
 
-        let first = mappings.iter().find_map(|(_, vmas)| vmas.first())?;
-        let inode = inode_of(first, metadata.ino())?;
+        let inode = common_inode(mappings.iter().flat_map(|(_, vmas)| vmas), &metadata)?;
         log.watch(&metadata).ok()?;
         let attribute_events = mark(file).ok()?;
 
@@ -100,7 +99,7 @@ impl SharedWriteTracker {
     }
 
     /// Returns the written pages by offset, and protects them again. `None` means that a write may have
-    /// been missed, and that this tracker must be dropped.
+    /// been missed, and that this tracker must be replaced.
     pub fn scan(&mut self, file: &File, log: &mut MmapLog) -> Option<Ranges> {
         let again = self.recent.pages_to_recheck(Instant::now());
         let written = self.written(file, log, flag::PROTECT)?;
@@ -135,7 +134,7 @@ impl SharedWriteTracker {
     }
 
     fn note_direct_reads(&mut self, written: &Ranges) {
-        if self.mappings.iter().any(|(pid, _)| uses_direct_io(*pid)) {
+        if self.mappings.iter().any(|(pid, _)| may_have_pinned_pages(*pid)) {
             self.recent.record(Instant::now(), written.clone());
         }
     }
@@ -179,10 +178,23 @@ fn list(pid: i32, spans: &[Span]) -> io::Result<Vec<Vma>> {
     Ok(vmas)
 }
 
-/// Returns the address of the mapped inode, if it has this number.
-fn inode_of(vma: &Vma, number: u64) -> Option<u64> {
-    let inode = KernelStruct::read("file", vma.file).ok()?.follow("f_inode", "inode").ok()?;
-    (inode.get::<u64>("i_ino").ok()? == number).then_some(inode.address())
+/// Returns the address of the file's inode, if all mappings count among its writable ones. The task may have
+/// replaced one since the caller found it.
+fn common_inode<'a>(vmas: impl Iterator<Item = &'a Vma>, file: &Metadata) -> Option<u64> {
+    /// `VM_SHARED` and `VM_MAYWRITE`.
+    const WRITABLE: u64 = 1 << 3 | 1 << 5;
+
+    let mut address = None;
+    for vma in vmas {
+        let inode = KernelStruct::read("file", vma.file).ok()?.follow("f_inode", "inode").ok()?;
+        let device = stat_device(inode.follow("i_sb", "super_block").ok()?.get("s_dev").ok()?);
+        let number: u64 = inode.get("i_ino").ok()?;
+        if (device, number) != (file.dev(), file.ino()) || vma.flags & WRITABLE != WRITABLE {
+            return None;
+        }
+        address = Some(inode.address());
+    }
+    address
 }
 
 fn written_by(pid: i32, vmas: &[Vma], flags: u64) -> Option<Ranges> {
@@ -242,4 +254,32 @@ fn skips_missing_tables() -> io::Result<bool> {
 
 fn span_of(vma: &Vma) -> Span {
     Span { start: vma.start, end: vma.end }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replaced_mapping_does_not_count_as_protected() {
+        let (file, _mapped, vma) = mapped_memfd();
+        let (_, _mapped_too, other) = mapped_memfd();
+        assert!(common_inode([vma, vma].iter(), &file).is_some());
+
+        let anonymous = Vma { file: 0, ..vma };
+        let private = Vma { flags: vma.flags & !(1 << 3), ..vma };
+        for decoy in [other, anonymous, private] {
+            assert_eq!(common_inode([vma, decoy].iter(), &file), None, "{decoy:?}");
+        }
+    }
+
+    fn mapped_memfd() -> (Metadata, MappedFile, Vma) {
+        let file = File::from(memfd_create("mapped", MemfdFlags::CLOEXEC).unwrap());
+        file.set_len(PAGE_BYTES).unwrap();
+        let mapped = MappedFile::new(file.as_fd(), 1).unwrap();
+
+        let all = vmas::list_files(std::process::id().cast_signed()).unwrap();
+        let vma = all.into_iter().find(|vma| span_of(vma) == mapped.span()).unwrap();
+        (file.metadata().unwrap(), mapped, vma)
+    }
 }

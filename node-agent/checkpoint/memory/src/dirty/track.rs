@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Instant;
 
-use super::direct::{uses_direct_io, wait_for_reads};
+use super::direct::{may_have_pinned_pages, wait_for_reads};
 use super::maps::is_shared_memory;
 use super::memfds::Memfds;
 use super::process::{ProcessIdentity, sharing_address_space};
@@ -196,7 +196,7 @@ impl DirtyPageTracker {
         tracked.pending_dirty = written.clone();
         // A direct read that was in flight when the pages were protected has either completed or is still
         // detectable now.
-        if !frozen && uses_direct_io(pid) {
+        if !frozen && may_have_pinned_pages(pid) {
             tracked.recent.record(Instant::now(), found.written);
         }
         let (process, mappings, present) = (identity.process, found.mappings, found.present);

@@ -9,7 +9,7 @@ use checkpoint_process::ranges::{Ranges, Span};
 use checkpoint_process::sys::protect;
 
 use super::DirtyTracking;
-use super::direct::{uses_direct_io, wait_for_reads};
+use super::direct::{may_have_pinned_pages, wait_for_reads};
 use super::pagemap::{Pagemap, ScannedPages};
 use super::process::ProcessIdentity;
 use super::tracked::TrackedProcess;
@@ -45,7 +45,7 @@ impl WriteTracker {
             DirtyTracking::SoftDirty => self.tracked.scan_soft_dirty(self.pid, mappings, false)?,
             DirtyTracking::None => return Err(io::ErrorKind::Unsupported.into()),
         };
-        if uses_direct_io(self.pid) {
+        if may_have_pinned_pages(self.pid) {
             self.tracked.recent.record(Instant::now(), found.written.clone());
         }
 

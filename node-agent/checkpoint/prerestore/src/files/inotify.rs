@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
-use checkpoint_process::kernel::{KernelStruct, read_kernel};
+use checkpoint_process::kernel::{KernelStruct, read_kernel, stat_device};
 use serde::{Deserialize, Serialize};
 
 use super::read::RawFile;
@@ -98,7 +98,7 @@ fn watched_inode(mark: &KernelStruct) -> io::Result<KernelStruct> {
 /// Finds an inode's path in the container, where any directory above it may be the root of a mount.
 fn find(inode: &KernelStruct, root: &Root, mounts: &[PathBuf]) -> Result<PathBuf> {
     let number: u64 = inode.get("i_ino")?;
-    let device = checkpoint_fixups::watches::stat_device(inode.follow("i_sb", "super_block")?.get("s_dev")?);
+    let device = stat_device(inode.follow("i_sb", "super_block")?.get("s_dev")?);
     let names = names_of(inode)?;
 
     for mount in [Path::new("/")].into_iter().chain(mounts.iter().map(PathBuf::as_path)) {
