@@ -61,8 +61,11 @@ pub fn vdso_image() -> io::Result<Vec<u8>> {
 
 /// Fails if a process has patched its vDSO, as tools that fake the time do. `image` is the kernel's.
 pub(crate) fn ensure_unmodified(process: &Process, image: &[u8]) -> Result<()> {
+    /// When CRIU replaces a vDSO, it writes a note over the new one's ELF header.
+    const HEADER_BYTES: usize = size_of::<libc::Elf64_Ehdr>();
+
     let own = read_memory(process.pid, process.threads[0].handle.vdso()?)?;
-    require(own == image, Unsupported::ModifiedVdso)
+    require(own.get(HEADER_BYTES..) == image.get(HEADER_BYTES..), Unsupported::ModifiedVdso)
 }
 
 impl Proxy {

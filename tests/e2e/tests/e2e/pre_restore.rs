@@ -35,6 +35,17 @@ fn each_connection_keeps_its_own_options() -> Result<()> {
 }
 
 #[test]
+fn note_that_criu_leaves_in_a_new_vdso_is_no_modification() -> Result<()> {
+    const SCRIPT: &str = "
+AT_SYSINFO_EHDR, libc.getauxval.restype = 33, ctypes.c_void_p
+with open('/proc/self/mem', 'wb') as memory:
+    os.pwrite(memory.fileno(), b'CRIUvDSO' + bytes(32), libc.getauxval(AT_SYSINFO_EHDR))
+pause('migratable')
+";
+    with_script("pre-noted", SCRIPT, |cluster| migrate_and_verify(cluster, 1))
+}
+
+#[test]
 fn task_may_change_until_the_freeze() -> Result<()> {
     with_script("pre-churn", include_str!("pre_restore/churn.py"), |cluster| {
         migrate_and_verify(cluster, migration_count(4)?)
