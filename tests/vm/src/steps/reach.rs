@@ -1,6 +1,7 @@
 //! Migrations that need another kind of machine than the host: cgroup v2 with its controllers, and two CPU models.
 
 use crate::cluster::{LONG_TIMEOUT, SHORT_TIMEOUT, VmCluster};
+use crate::machine::Kernel;
 use crate::payload::MOUNT;
 use crate::steps::{TASK, VmTestEnv, migration_summary, other_than};
 use anyhow::{Result, ensure};
@@ -86,7 +87,7 @@ pub(crate) fn cpu_baseline(lab: &mut VmTestEnv) -> Result<String> {
     Ok(String::from("glibc, OpenSSL and Go run on; without the switches, SIGILL"))
 }
 
-/// Reboots machine 3 with a newer CPU.
+/// Reboots machine 3 with a newer CPU, and the other machines' kernel.
 fn upgrade_cpu(lab: &mut VmTestEnv) -> Result<()> {
     lab.cluster.ensure_on()?;
     if lab.cluster.await_running(TASK, None)?.node == "machine-3" {
@@ -95,7 +96,7 @@ fn upgrade_cpu(lab: &mut VmTestEnv) -> Result<()> {
     lab.cluster.guest(3)?.run("sync", SHORT_TIMEOUT)?;
     let machine = lab.cluster.machine(3)?;
     machine.set_cpu_model(NEWER_CPU);
-    machine.power_on(machine.kernel())?;
+    machine.power_on(Kernel::Stable)?;
     machine.await_boot()?;
     wait::until_ok("machine 3 to report its CPU", LONG_TIMEOUT, || {
         ensure!(lab.cluster.ctl("get node machine-3 -o json")?.contains("avx2"), "no AVX2 yet");
