@@ -58,7 +58,8 @@ impl MmapLog {
             let mut budget_bytes = 2 * RING_BYTES;
             while let Some(record) = ring.next_record() {
                 budget_bytes = budget_bytes.checked_sub(record.len())?;
-                let Record::Mmap2(mapping) = record.parse_record().ok()? else { return None };
+                // Each fork and exit has a record too.
+                let Record::Mmap2(mapping) = record.parse_record().ok()? else { continue };
                 self.undisturbed.remove(&(makedev(mapping.maj()?, mapping.min()?), mapping.ino()?));
             }
 
@@ -124,6 +125,7 @@ mod tests {
         // Other processes may fill a ring, after which every file counts as mapped.
         let was_exact = (0..20).any(|_| {
             log.watch(&other).unwrap();
+            std::thread::spawn(|| {}).join().unwrap();
             map_briefly(&file);
             assert!(log.may_have_mapped(&mapped));
 
