@@ -61,7 +61,20 @@ fn can_wait(image: &File) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
+    use rustix::fs::{FallocateFlags, fallocate};
+
     use super::*;
+
+    #[test]
+    fn image_shrinks_if_the_disk_has_room() {
+        let image = tempfile::tempfile_in("/var/tmp").unwrap();
+        fallocate(&image, FallocateFlags::empty(), 0, GRADUAL_BYTES_MIN).unwrap();
+        let has_room = can_wait(&image).unwrap();
+
+        shrink(&image).unwrap();
+
+        assert_eq!(image.metadata().unwrap().len() < GRADUAL_BYTES_MIN, has_room);
+    }
 
     #[test]
     fn image_with_a_name_or_a_reader_is_left_alone() {

@@ -163,7 +163,7 @@ mod tests {
             let setup = libc::SYS_io_setup;
             let script =
                 format!("$ring = pack 'Q', 0; syscall({setup}, {requests}, $ring); print 1; sleep 60");
-            assert!(is_ever_found(&script, expected), "{requests} requests");
+            assert_eq!(is_found(&script, 1), expected, "{requests} requests");
         }
     }
 
@@ -174,11 +174,12 @@ mod tests {
             "$data = 'x' x 16e6; $iov = pack 'PQ', $data, 16e6; print 1; alarm 60;
             syscall({write}, 0 + $$, $iov, 1, $iov, 1, 0) while 1"
         );
-        assert!(is_ever_found(&script, true));
+        // Nothing is pinned between two calls.
+        assert!(is_found(&script, 1000));
     }
 
-    /// Asks repeatedly once the script has printed, because the answer holds only for a moment.
-    fn is_ever_found(script: &str, expected: bool) -> bool {
+    /// Looks for pinned pages once the script has printed.
+    fn is_found(script: &str, attempts: u32) -> bool {
         let mut perl = Command::new("perl")
             .args(["-e", "$| = 1;", "-e", script])
             .stdout(Stdio::piped())
@@ -186,9 +187,9 @@ mod tests {
             .unwrap();
         perl.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
 
-        let is_found = (0..1000).any(|_| {
+        let is_found = (0..attempts).any(|_| {
             std::thread::sleep(Duration::from_millis(5));
-            may_have_pinned_pages(perl.id().cast_signed()) == expected
+            may_have_pinned_pages(perl.id().cast_signed())
         });
 
         perl.kill().unwrap();
