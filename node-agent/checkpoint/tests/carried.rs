@@ -268,12 +268,13 @@ struct HugePages {
 
 impl HugePages {
     const COUNT: &str = "/proc/sys/vm/nr_hugepages";
-    /// Number of huge pages to add: twice what the workload maps.
-    const EXTRA_PAGES: u64 = 2;
 
     fn reserve() -> Option<Self> {
         let reserved = Self { before: Self::count()? };
-        let wanted = reserved.before + Self::EXTRA_PAGES;
+        // CRIU recognizes huge pages only if it can map one when it starts. Every CRIU does that, so each
+        // test that runs meanwhile may hold one for its dump and one for its restore.
+        let tests = std::thread::available_parallelism().ok()?.get() as u64;
+        let wanted = reserved.before + 2 + 2 * tests;
         fs::write(Self::COUNT, wanted.to_string()).ok()?;
         (Self::count()? >= wanted).then_some(reserved)
     }
