@@ -86,11 +86,20 @@ impl Cgroup {
 
     /// Sends SIGKILL to all processes in the cgroup, including frozen ones. Succeeds if the cgroup does not
     /// exist.
+    ///
+    /// Don't use the cgroup again. On some kernels, such as Debian 12's, every process that is later cloned
+    /// into it dies at once, because the kernel compares its count of kills with that of the parent's cgroup.
     pub fn kill_all(&self) -> Result<(), CgroupError> {
         let freezer = self.require_hierarchy(Controller::Freezer)?;
         if freezer.version == CgroupVersion::V2 && write_existing(&freezer.dir.join("cgroup.kill"), "1")? {
             return Ok(());
         }
+        self.kill_each()
+    }
+
+    /// Like [`Self::kill_all`], but leaves the cgroup usable. A process that forks meanwhile can escape.
+    pub(crate) fn kill_each(&self) -> Result<(), CgroupError> {
+        let freezer = self.require_hierarchy(Controller::Freezer)?;
         for pid in self.pids()? {
             // The process may have exited already, which is fine.
             let _gone = kill(Pid::from_raw(pid), Signal::SIGKILL);

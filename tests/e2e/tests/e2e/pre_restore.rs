@@ -256,6 +256,9 @@ fn criu_takes_over_at_any_point() -> Result<()> {
         let failing = cluster.failpoint(&away, FaultPoint::TargetBuilding, FaultAction::Fail)?;
         expect_criu(cluster, &cluster.migrate_with(TASK, &away, &AUTO)?, "target-building")?;
         drop(failing);
+        cluster
+            .ctl(&["exec", TASK, "--", "sh", "-c", ":"])
+            .context("the cgroup is unusable after a fallback")?;
 
         // The target fails in the freeze, so the next attempt avoids that.
         let failing = cluster.failpoint(&home, FaultPoint::TargetJoining, FaultAction::Fail)?;

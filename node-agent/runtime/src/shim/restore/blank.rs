@@ -36,7 +36,8 @@ impl Shim {
     pub(in crate::shim) fn discard_blank(&mut self) -> Result<(), Refusal> {
         self.require_phase("discard a pre-restore", ContainerPhase::Prepared)?;
 
-        self.bundle.cgroup.kill_all().map_err(refused)?;
+        // CRIU restores the task in the same cgroup.
+        self.bundle.cgroup.kill_each().map_err(refused)?;
         self.reap_init();
         self.state.init = None;
         self.persist_state();
