@@ -29,8 +29,8 @@ pub struct Guest {
 /// The result of a command run in a VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommandOutput {
-    /// Whether the command exited with status zero.
-    pub succeeded: bool,
+    /// The exit status, or 128 plus the signal that killed the command.
+    pub status: i64,
     /// The command's combined stdout and stderr.
     pub text: String,
 }
@@ -52,7 +52,13 @@ impl Guest {
     /// Runs a shell script and returns its output. Fails if the script fails or runs longer than `limit`.
     pub fn run(&self, script: &str, limit: Duration) -> Result<String> {
         let output = self.try_run(script, limit)?;
-        ensure!(output.succeeded, "{}: `{script}` failed:\n{}", self.name, output.text);
+        ensure!(
+            output.status == 0,
+            "{}: `{script}` failed with status {}:\n{}",
+            self.name,
+            output.status,
+            output.text
+        );
         Ok(output.text)
     }
 
@@ -66,7 +72,7 @@ impl Guest {
     pub fn put(&self, path: &str, content: &[u8]) -> Result<()> {
         let script = format!("umask 077 && mkdir -p \"$(dirname {path})\" && cat >{path}");
         let output = self.execute(&script, content, Duration::from_secs(60))?;
-        ensure!(output.succeeded, "{}: failed to write {path}: {}", self.name, output.text);
+        ensure!(output.status == 0, "{}: failed to write {path}: {}", self.name, output.text);
         Ok(())
     }
 
@@ -86,7 +92,11 @@ impl Guest {
             if status["exited"] == true {
                 let text = BASE64.decode(status["out-data"].as_str().unwrap_or_default())?;
                 let text = String::from_utf8_lossy(&text).into_owned();
-                return Ok(CommandOutput { succeeded: status["exitcode"] == 0, text });
+                let killed = || 128 + status["signal"].as_i64().unwrap_or(0);
+                return Ok(CommandOutput {
+                    status: status["exitcode"].as_i64().unwrap_or_else(killed),
+                    text,
+                });
             }
             if Instant::now() > deadline {
                 bail!("command timed out after {} s", limit.as_secs());

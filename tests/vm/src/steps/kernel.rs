@@ -91,7 +91,7 @@ fn kernel_tests(lab: &mut VmTestEnv) -> Result<String> {
             let ok = output.text.lines().filter(|line| line.ends_with("... ok")).count();
             passed += ok;
             println!("vm:         {part}: {ok} tests");
-            if !output.succeeded {
+            if output.status != 0 {
                 println!("{}", output.text);
                 failures.push(part);
             }
