@@ -97,6 +97,44 @@ fn no_write_to_shared_memory_escapes_tracking() -> Result<()> {
     })
 }
 
+#[test]
+fn shared_memory_is_tracked_into_the_freeze() -> Result<()> {
+    const SCRIPT: &str = "
+import itertools, mmap
+fd = os.memfd_create('shared')
+os.posix_fallocate(fd, 0, 64 << 20)
+memory = mmap.mmap(fd, 0)
+pause('filled')
+os.write(fd, b'x')
+for number in itertools.count():
+    assert number == 0 or os.listxattr(fd), 'not tracked'
+    memory[0] = number
+    pause(f'changed {number}')
+";
+    if DirtyTracking::detect() != DirtyTracking::WriteProtect {
+        return Ok(());
+    }
+
+    with_script("pre-tracked", SCRIPT, |cluster| {
+        let loses_track = |number: u32| {
+            let home = cluster.task(TASK)?.node;
+            let seen = cluster.log(&home)?.len();
+            step_before_freeze(cluster, &format!("changed {number}"))?;
+            anyhow::Ok(cluster.log(&home)?[seen..].contains("lost track of shared memory"))
+        };
+        wait_for_step(cluster, "filled")?;
+        ensure!(loses_track(0)?, "write(2) went unnoticed");
+
+        // Other tests can overflow the log of the machine's mappings.
+        for number in 1..10 {
+            if !loses_track(number)? {
+                return Ok(());
+            }
+        }
+        anyhow::bail!("every freeze has compared all of the memory")
+    })
+}
+
 /// Migrates the task, and lets it run up to `step` after the last round.
 fn step_before_freeze(cluster: &Cluster, step: &str) -> Result<()> {
     let home = cluster.task(TASK)?.node;

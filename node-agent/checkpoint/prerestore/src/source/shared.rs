@@ -86,7 +86,12 @@ impl SharedFiles {
     pub(super) fn compare_frozen(&mut self) -> io::Result<()> {
         for file in self.files.values_mut() {
             if file.compare_written(|tracker, file| tracker.scan_frozen(file, &mut self.mmaps)).is_none() {
-                tracing::debug!(bytes = file.present.bytes(), "comparing all of a shared memory file");
+                if file.tracker.is_some() {
+                    tracing::info!(
+                        bytes = file.present.bytes(),
+                        "lost track of shared memory; comparing all of it"
+                    );
+                }
                 file.compare_all(true)?;
             }
         }
