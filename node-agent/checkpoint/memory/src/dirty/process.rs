@@ -76,9 +76,7 @@ pub fn sharing_address_space(pids: &[i32]) -> BTreeSet<i32> {
 
 /// Whether only a stopped process's own threads use its address space. A reader of `/proc` may count too.
 pub(super) fn is_alone_in_memory(pid: i32) -> io::Result<bool> {
-    let task = KernelThread::get(pid)?.read()?;
-    let users: u32 = task.follow("mm", "mm_struct")?.get("mm_users")?;
-    Ok(users <= task.follow("signal", "signal_struct")?.get("nr_threads")?)
+    Ok(!KernelThread::get(pid)?.is_memory_borrowed()?)
 }
 
 /// Binary-searches `ordered` for the address space of `pid`, like `slice::binary_search`. Returns `None` if a
