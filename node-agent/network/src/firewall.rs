@@ -5,6 +5,9 @@
 //! packets that they drop stay dropped.
 
 mod rules;
+mod sets;
+
+pub(crate) use sets::list_addresses;
 
 use crate::address::HOST_END_PREFIX;
 use crate::flows::{PublishedPort, Transport};
@@ -86,6 +89,8 @@ pub enum FirewallError {
     /// `nft` rejected the ruleset. Holds the first lines of its stderr.
     #[error("{NFT} rejected the firewall rules: {0}")]
     Refused(String),
+    #[error("failed to read the nftables ruleset")]
+    Read(#[source] io::Error),
     /// A network interface's `forwarding` sysctl could not be written.
     #[error("failed to enable IP forwarding in {LINK_SYSCTL_DIR}")]
     Forward(#[source] io::Error),
@@ -120,8 +125,8 @@ impl NodeNetwork {
         applied: Option<&FirewallRules>,
         wanted: &FirewallRules,
     ) -> Result<(), FirewallError> {
-        if let Some(commands) = applied.and_then(|applied| rules::render_additions(applied, wanted))
-            && self.namespace().run(|| load("-f", &commands))?.is_ok()
+        if let Some(added) = applied.and_then(|applied| rules::added_instances(applied, wanted))
+            && self.namespace().run(|| sets::add_instances(&added))?.is_ok()
         {
             return Ok(());
         }
@@ -130,19 +135,14 @@ impl NodeNetwork {
 
     /// Lists the floating IPs of other nodes' tasks for which packets from the outside have just arrived here.
     pub fn forwarded_floating_ips(&self) -> Result<Vec<Ipv4Addr>, FirewallError> {
-        self.namespace().run(|| list_addresses("detours").map_err(FirewallError::Run))?
+        self.namespace().run(|| list_addresses("detours").map_err(FirewallError::Read))?
     }
 
     /// Whether the loaded rules are still there, and right for the machine. Loading `/etc/nftables.conf` flushes
     /// them, and Docker makes the machine a router. If so, enables forwarding on interfaces that are new.
     pub fn check_firewall(&self) -> Result<bool, FirewallError> {
         self.namespace().run(|| {
-            let listed = tool::run(NFT, &["list", "tables"], "").map_err(FirewallError::Run)?;
-            let tables = String::from_utf8_lossy(&listed.stdout);
-            let is_loaded = ["table bridge dray", "table ip dray"]
-                .iter()
-                .all(|ours| tables.lines().any(|table| table == *ours));
-
+            let is_loaded = sets::are_loaded().map_err(FirewallError::Read)?;
             let was_router = self.was_router.load(Ordering::Relaxed);
             let is_current = is_loaded && is_router() == was_router;
             if is_current && !was_router {
@@ -151,15 +151,6 @@ impl NodeNetwork {
             Ok(is_current)
         })?
     }
-}
-
-/// Lists the elements of one of Dray's dynamic sets.
-pub(crate) fn list_addresses(set: &str) -> io::Result<Vec<Ipv4Addr>> {
-    let listed = tool::run(NFT, &["list", "set", "ip", "dray", set], "")?;
-    Ok(String::from_utf8_lossy(&listed.stdout)
-        .split_whitespace()
-        .filter_map(|word| word.parse().ok())
-        .collect())
 }
 
 /// Makes conntrack track a TCP connection for as long as its ends use it. By default, conntrack drops a

@@ -14,25 +14,19 @@
 //! Replies reach the task through the overlay like any other packet. The kernel removes the entry when the
 //! connection closes.
 
+use crate::netfilter::{self, NetfilterSocket};
 use crate::service::Service;
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 
-use netlink_packet_core::{
-    DefaultNla, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage,
-    NetlinkPayload,
-};
+use netlink_packet_core::{DefaultNla, NLM_F_ACK, NLM_F_CREATE};
 use netlink_packet_netfilter::conntrack::{
     ConntrackAttribute, ConntrackMessage, IPTuple, ProtoInfo, ProtoInfoTCP, ProtoTuple, Protocol, Status,
     Tuple,
 };
-use netlink_packet_netfilter::{
-    NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
-};
-use netlink_sys::protocols::NETLINK_NETFILTER;
-use netlink_sys::{Socket, SocketAddr};
+use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily};
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::rule::RuleAttribute;
 use serde::{Deserialize, Serialize};
@@ -63,9 +57,6 @@ const LIBERAL: u8 = 0x08;
 /// Netlink attributes for the TCP flags of each direction (`CTA_PROTOINFO_TCP_FLAGS_ORIGINAL` and `_REPLY`).
 const TCP_FLAGS_ORIGINAL: u16 = 4;
 const TCP_FLAGS_REPLY: u16 = 5;
-
-/// Size of the buffer for netlink responses.
-const NETLINK_BUFFER_BYTES: usize = 64 << 10;
 
 /// A connection between a task and a host outside the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -215,8 +206,7 @@ fn mark_of(gateway: Ipv4Addr) -> u32 {
 
 /// A netlink connection to the kernel's conntrack table.
 struct Conntrack {
-    socket: Socket,
-    buffer: Vec<u8>,
+    socket: NetfilterSocket,
 }
 
 /// A conntrack entry: the original and reply tuples of one connection.
@@ -247,25 +237,14 @@ impl Default for AddressPair {
 
 impl Conntrack {
     fn open() -> io::Result<Conntrack> {
-        let mut socket = Socket::new(NETLINK_NETFILTER)?;
-        socket.bind_auto()?;
-        socket.connect(&SocketAddr::new(0, 0))?;
-        Ok(Conntrack { socket, buffer: vec![0; NETLINK_BUFFER_BYTES] })
+        Ok(Conntrack { socket: NetfilterSocket::open()? })
     }
 
     fn list(&mut self) -> io::Result<Vec<ConntrackEntry>> {
-        self.send(ConntrackMessage::Get(Vec::new()), NLM_F_DUMP)?;
+        let request = netfilter::message(NetfilterProtoFamily::IPv4, ConntrackMessage::Get(Vec::new()));
         let mut entries = Vec::new();
-        loop {
-            for message in self.receive()? {
-                match message.payload {
-                    NetlinkPayload::Done(_) => return Ok(entries),
-                    NetlinkPayload::Error(error) => return Err(error.to_io()),
-                    NetlinkPayload::InnerMessage(message) => entries.extend(ConntrackEntry::read(message)),
-                    _ => {}
-                }
-            }
-        }
+        self.socket.dump(request, |message| entries.extend(ConntrackEntry::read(message)))?;
+        Ok(entries)
     }
 
     /// Adds a conntrack entry for an external connection whose NAT is done by another node, replacing any
@@ -308,39 +287,8 @@ impl Conntrack {
 
     /// Sends a netlink request and waits for the kernel's acknowledgment.
     fn request(&mut self, message: ConntrackMessage, flags: u16) -> io::Result<()> {
-        self.send(message, flags | NLM_F_ACK)?;
-        for message in self.receive()? {
-            if let NetlinkPayload::Error(error) = message.payload {
-                return error.code.map_or(Ok(()), |_| Err(error.to_io()));
-            }
-        }
-        Ok(())
-    }
-
-    fn send(&mut self, message: ConntrackMessage, flags: u16) -> io::Result<()> {
-        let mut header = NetlinkHeader::default();
-        header.flags = NLM_F_REQUEST | flags;
-        let family = NetfilterHeader::new(NetfilterProtoFamily::IPv4, 0, 0);
-        let mut packet =
-            NetlinkMessage::new(header, NetlinkPayload::from(NetfilterMessage::new(family, message)));
-        packet.finalize();
-        let mut bytes = vec![0; packet.buffer_len()];
-        packet.serialize(&mut bytes);
-        self.socket.send(&bytes, 0).map(drop)
-    }
-
-    fn receive(&mut self) -> io::Result<Vec<NetlinkMessage<NetfilterMessage>>> {
-        let length = self.socket.recv(&mut &mut self.buffer[..], 0)?;
-        let mut rest = &self.buffer[..length];
-        let mut messages = Vec::new();
-        while !rest.is_empty() {
-            let message = NetlinkMessage::<NetfilterMessage>::deserialize(rest).map_err(io::Error::other)?;
-            // Netlink messages are aligned to four bytes.
-            let taken = usize::try_from(message.header.length).map_err(io::Error::other)?.next_multiple_of(4);
-            rest = rest.get(taken.max(4)..).unwrap_or_default();
-            messages.push(message);
-        }
-        Ok(messages)
+        let request = netfilter::message(NetfilterProtoFamily::IPv4, message);
+        self.socket.request(vec![(request, flags | NLM_F_ACK)])
     }
 }
 

@@ -31,6 +31,7 @@ pub mod flows;
 pub mod forwarding;
 pub mod ingress_block;
 pub mod miss;
+mod netfilter;
 pub mod netlink;
 pub mod netns;
 pub mod node;

@@ -1,6 +1,6 @@
 //! Renders the firewall's nftables ruleset as text, without applying it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::Ipv4Addr;
 
@@ -49,27 +49,25 @@ pub(super) fn render(node: &Node<'_>, rules: &FirewallRules) -> String {
     .concat()
 }
 
-/// Renders the commands that turn the ruleset `applied` into `wanted`, if that only takes new elements in the
-/// anti-spoofing sets.
-pub(super) fn render_additions(applied: &FirewallRules, wanted: &FirewallRules) -> Option<String> {
-    let mut updated = applied.clone();
-    let mut commands = String::new();
+/// Returns the instances that are new in `wanted`, if their elements in the anti-spoofing sets are all that
+/// the ruleset `applied` lacks.
+pub(super) fn added_instances(
+    applied: &FirewallRules,
+    wanted: &FirewallRules,
+) -> Option<BTreeMap<String, Ipv4Addr>> {
+    let mut added = wanted.instances.clone();
+    added.retain(|name, _| !applied.instances.contains_key(name));
 
-    for (instance, &task) in
-        wanted.instances.iter().filter(|(name, _)| !applied.instances.contains_key(*name))
-    {
-        if wanted.ingress_restricted.contains_key(&task) || addresses_of(wanted, task).count() > 1 {
-            return None;
-        }
-        updated.instances.insert(instance.clone(), task);
-
-        let link = host_end_name(instance);
-        let sender = format!("{} . {task}", Mac::of(task));
-        commands += &format!("add element bridge dray owners {{ \"{link}\" . {sender} }}\n");
-        commands += &format!("add element bridge dray senders {{ {sender} }}\n");
+    let needs_more = |task: &Ipv4Addr| {
+        wanted.ingress_restricted.contains_key(task) || addresses_of(wanted, *task).count() > 1
+    };
+    if added.values().any(needs_more) {
+        return None;
     }
 
-    (updated == *wanted).then_some(commands)
+    let mut updated = applied.clone();
+    updated.instances.extend(added.clone());
+    (updated == *wanted).then_some(added)
 }
 
 /// Renders the chains that make a UDP reply come from the floating IP that a client in the cluster has asked.

@@ -322,6 +322,11 @@ async fn new_instance_needs_no_reload() {
     assert_eq!(connects(&new, (OUTSIDE, 80)), Ok(()));
     assert!(nft("list chains").contains("witness"));
 
+    let extended = nft("list table bridge dray");
+    node.apply_firewall(&after).unwrap();
+    assert_eq!(nft("list table bridge dray"), extended);
+    nft("add chain ip dray witness");
+
     node.update_firewall(Some(&after), &before).unwrap();
     assert!(!nft("list chains").contains("witness"), "a removal must reload");
 
