@@ -11,6 +11,9 @@ use std::path::{Path, PathBuf};
 use std::thread;
 
 use nix::sched::{CloneFlags, setns, unshare};
+use rustix::fs::{fstat, stat};
+
+const CURRENT: &str = "/proc/thread-self/ns/net";
 
 /// An open network namespace; it stays alive while this value does.
 #[derive(Debug)]
@@ -39,7 +42,7 @@ pub enum NetNsError {
 impl NetNs {
     /// Opens the calling thread's network namespace.
     pub fn current() -> Result<Self, NetNsError> {
-        Self::open(Path::new("/proc/thread-self/ns/net"))
+        Self::open(Path::new(CURRENT))
     }
 
     /// Opens a network namespace file, such as a bind mount under `/run/netns`.
@@ -62,15 +65,22 @@ impl NetNs {
         Ok(Self { fd })
     }
 
-    /// Runs `work` on a new thread inside the network namespace and waits for the result.
+    /// Runs `work` inside the network namespace, on a new thread unless the caller is in it.
     ///
     /// Needs `CAP_SYS_ADMIN` in the user namespace that owns the network namespace; root of the parent user
     /// namespace has it.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T, NetNsError> {
+        if self.is_current() {
+            return Ok(work());
+        }
         on_thread(|| {
             setns(&self.fd, CloneFlags::CLONE_NEWNET).map_err(|e| NetNsError::Join(e.into()))?;
             Ok(work())
         })
+    }
+
+    fn is_current(&self) -> bool {
+        matches!((fstat(&self.fd), stat(CURRENT)), (Ok(own), Ok(current)) if own.st_ino == current.st_ino)
     }
 
     pub(crate) fn raw(&self) -> RawFd {

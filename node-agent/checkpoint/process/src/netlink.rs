@@ -3,7 +3,6 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::thread;
 
 use nix::sched::{CloneFlags, setns};
 use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, socket_with};
@@ -16,13 +15,17 @@ pub fn namespace_of(pid: i32) -> io::Result<OwnedFd> {
     Ok(File::open(format!("/proc/{pid}/ns/net"))?.into())
 }
 
-/// Opens a netlink socket in a network namespace, using a temporary thread to enter the namespace.
+/// Opens a netlink socket in a network namespace, which the calling thread enters for that one call.
 pub fn open(namespace: OwnedFd, protocol: Protocol) -> io::Result<OwnedFd> {
-    let opening = thread::Builder::new().name("netlink".into()).spawn(move || {
-        setns(namespace, CloneFlags::CLONE_NEWNET)?;
-        Ok(socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(protocol))?)
-    })?;
-    opening.join().map_err(|_| io::Error::other("the thread that opens a netlink socket panicked"))?
+    let own = File::open("/proc/thread-self/ns/net")?;
+
+    setns(namespace, CloneFlags::CLONE_NEWNET)?;
+    let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(protocol));
+    if setns(own, CloneFlags::CLONE_NEWNET).is_err() {
+        // The kernel is out of memory. After a panic, a pool would reuse this thread in the container's network.
+        std::process::abort();
+    }
+    Ok(socket?)
 }
 
 /// Encodes a netlink message with its header.
