@@ -7,11 +7,11 @@ use rtnetlink::packet_route::IpProtocol;
 use rtnetlink::packet_route::rule::{RuleAttribute, RulePortRange};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::{fs, io};
 
 use tokio::sync::{Mutex, watch};
+use tokio_util::sync::CancellationToken;
 
 use ipnet::Ipv4Net;
 use rtnetlink::{LinkVeth, RouteMessageBuilder};
@@ -69,7 +69,7 @@ pub struct NodeNetwork {
     pub(crate) sender: PacketSocket,
     /// Cancellation flags for the forwarding of packets to tasks that just migrated away, by task address. A
     /// flag is set when its task migrates back.
-    pub(crate) relays: Mutex<BTreeMap<Ipv4Addr, Arc<AtomicBool>>>,
+    pub(crate) relays: Mutex<BTreeMap<Ipv4Addr, CancellationToken>>,
     /// In-memory copy of the VXLAN tunnel's FDB: the node of each remote task address. Locked while the
     /// kernel's FDB and neighbor tables are updated.
     pub(crate) remote_endpoints: Mutex<BTreeMap<Ipv4Addr, Ipv4Addr>>,

@@ -18,16 +18,14 @@
 //! correct.
 
 use crate::node::{BUFFER_PORT, NodeNetwork};
+use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
-use std::os::fd::AsFd;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dray_linux::background::drop_in_background;
-use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use tokio::task::coop::consume_budget;
+use tokio_util::sync::CancellationToken;
 
 use crate::address::{Mac, host_end_name};
 use crate::arp::ArpRequest;
@@ -38,10 +36,6 @@ use crate::sys::PacketSocket;
 /// Size of the socket buffer that holds one frozen task's packets. The kernel doubles it for its own
 /// bookkeeping.
 const BUFFER_BYTES: i32 = 4 << 20;
-
-/// How often the thread that forwards packets to a migrated task's new node checks, while idle, whether it
-/// was canceled.
-const RELAY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A buffer for the Ethernet frames sent to a task while it is frozen.
 #[derive(Debug)]
@@ -143,7 +137,7 @@ impl NodeNetwork {
         duration: Duration,
     ) -> Result<ReleaseStats, PacketBufferError> {
         let IncomingBuffer { buffer, address } = incoming;
-        let ended = Arc::new(AtomicBool::new(false));
+        let ended = CancellationToken::new();
         {
             let mut relays = self.relays.lock().await;
             if self.node_of(address).await.is_none() {
@@ -151,15 +145,20 @@ impl NodeNetwork {
             }
             relays.insert(address, ended.clone());
         }
-        let (tunnel, deadline, until) = (self.links.tunnel, Instant::now() + duration, ended.clone());
-        let relay = move || buffer.relay(tunnel, deadline, &until);
-        let lost =
-            |cause| PacketBufferError::Read { owner: address.to_string(), cause: io::Error::other(cause) };
-        let (buffer, released) = tokio::task::spawn_blocking(relay).await.map_err(lost)??;
+
+        let tunnel = self.links.tunnel;
+        let mut released = ReleaseStats::default();
+        tokio::select! {
+            // Cancel-safe: the relay holds no frame while it waits.
+            Err(error) = buffer.relay(tunnel, &mut released) => return Err(error),
+            () = tokio::time::sleep(duration) => {}
+            () = ended.cancelled() => {}
+        }
+
         // Hold the lock, so that a task that migrates back now updates the forwarding entry after this relay
         // does.
         let mut relays = self.relays.lock().await;
-        if !ended.load(Ordering::Acquire) {
+        if !ended.is_cancelled() {
             relays.remove(&address);
             self.resume_forwarding(address).await?;
             return buffer.release_more(tunnel, released);
@@ -171,7 +170,7 @@ impl NodeNetwork {
     /// node.
     pub(crate) async fn cancel_relay(&self, address: Ipv4Addr) {
         if let Some(ended) = self.relays.lock().await.remove(&address) {
-            ended.store(true, Ordering::Release);
+            ended.cancel();
         }
     }
 
@@ -255,32 +254,16 @@ impl PacketBuffer {
         Ok(true)
     }
 
-    /// Forwards arriving Ethernet frames to the network interface `link` until the deadline passes or
-    /// `canceled` is set.
-    fn relay(
-        self,
-        link: u32,
-        deadline: Instant,
-        canceled: &AtomicBool,
-    ) -> Result<(Self, ReleaseStats), PacketBufferError> {
-        let mut released = ReleaseStats::default();
-        while !canceled.load(Ordering::Acquire) {
-            let more = self.send_next(|socket, frame| socket.send(link, frame), &mut released)?;
-            let Some(left) = deadline.checked_duration_since(Instant::now()) else { break };
-            if !more {
-                self.wait(left.min(RELAY_POLL_INTERVAL))?;
+    /// Forwards Ethernet frames to the network interface `link` as they arrive.
+    async fn relay(&self, link: u32, released: &mut ReleaseStats) -> Result<Infallible, PacketBufferError> {
+        let readiness = self.socket.try_clone().and_then(PacketSocket::into_async);
+        let readiness = readiness.map_err(|cause| self.read_error(cause))?;
+        loop {
+            let mut ready = readiness.readable().await.map_err(|cause| self.read_error(cause))?;
+            while self.send_next(|socket, frame| socket.send(link, frame), released)? {
+                consume_budget().await;
             }
-        }
-        Ok((self, released))
-    }
-
-    /// Waits until an Ethernet frame arrives or the timeout expires.
-    fn wait(&self, most: Duration) -> Result<(), PacketBufferError> {
-        let mut waiting = [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN)];
-        let most = PollTimeout::try_from(most).unwrap_or(PollTimeout::MAX);
-        match poll(&mut waiting, most) {
-            Ok(_) | Err(Errno::EINTR) => Ok(()),
-            Err(errno) => Err(self.read_error(errno.into())),
+            ready.clear_ready();
         }
     }
 

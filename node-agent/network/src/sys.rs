@@ -11,6 +11,7 @@ use std::io;
 use std::mem::{MaybeUninit, zeroed};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
+use rustix::buffer::spare_capacity;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, recv, socket_with};
 use tokio::io::Interest;
@@ -85,6 +86,10 @@ impl PacketSocket {
         Ok(self)
     }
 
+    pub(crate) fn try_clone(&self) -> io::Result<Self> {
+        Ok(Self { fd: self.fd.try_clone()? })
+    }
+
     /// Registers the socket with tokio, so that callers can await frames. Requires a tokio runtime.
     pub(crate) fn into_async(self) -> io::Result<AsyncFd<Self>> {
         // SAFETY: the socket owns its descriptor, never replaces it, and lives as long as the returned value.
@@ -94,13 +99,12 @@ impl PacketSocket {
     /// Returns the next queued Ethernet frame with its offload header (`virtio_net_hdr`), or `None` if the
     /// queue is empty.
     pub(crate) fn receive(&self) -> io::Result<Option<Vec<u8>>> {
-        let mut frame = vec![0_u8; LARGEST_FRAME_BYTES];
-        let (length, _) = match recv(&self.fd, &mut frame[..], RecvFlags::empty()) {
-            Err(Errno::WOULDBLOCK) => return Ok(None),
-            received => received?,
-        };
-        frame.truncate(length);
-        Ok(Some(frame))
+        let mut frame = Vec::with_capacity(LARGEST_FRAME_BYTES);
+        match recv(&self.fd, spare_capacity(&mut frame), RecvFlags::empty()) {
+            Ok(_) => Ok(Some(frame)),
+            Err(Errno::WOULDBLOCK) => Ok(None),
+            Err(errno) => Err(errno.into()),
+        }
     }
 
     /// Sends an Ethernet frame, with its offload header (`virtio_net_hdr`) in front, out of the network
