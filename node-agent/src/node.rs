@@ -239,14 +239,22 @@ impl NodeActor {
     /// Sends the node's new lease expiry to the shims of all tasks that must be frozen when the lease
     /// expires.
     fn renew_leases(&self) {
+        let mut leases = Vec::new();
         for task in self.state.assignment.tasks.values() {
             let id = task.instance();
             let runs = self.observed.instances.contains_key(&id);
             if runs && task.on_node_loss.is_leased() {
                 let expires_ms = self.parts.lifecycle.contact.current().expiry_ms(task.lease_ms);
-                tokio::spawn(lifecycle::renew(self.parts.lifecycle.clone(), id, expires_ms));
+                leases.push((id, expires_ms));
             }
         }
+
+        let machine = self.machine.clone();
+        tokio::task::spawn_blocking(move || {
+            for (id, expires_ms) in leases {
+                lifecycle::renew(&machine, &id, expires_ms);
+            }
+        });
     }
 }
 

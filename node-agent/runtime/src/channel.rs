@@ -66,6 +66,13 @@ impl Channel {
         Ok(Self { fd })
     }
 
+    /// Sends a message to the shim in `run_dir` and hangs up. Fails instead of blocking.
+    pub(crate) fn post(run_dir: &Path, message: &impl Serialize) -> io::Result<()> {
+        let fd = new_socket(SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK)?;
+        with_address(run_dir, |address| connect(fd.as_raw_fd(), address))?;
+        Self { fd }.send(message)
+    }
+
     /// Sets the send and receive timeouts.
     pub(crate) fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
         setsockopt(&self.fd, sockopt::ReceiveTimeout, &time_value(timeout))?;

@@ -174,6 +174,12 @@ impl Runtime {
         }
     }
 
+    /// Like [`Container::lease`], but never waits for the shim, so one that hangs doesn't delay the others.
+    pub fn renew_lease(&self, instance: &InstanceId, until_ms: u64) -> io::Result<()> {
+        let request = ShimRequest::Lease { until_ms: Some(until_ms) };
+        channel::Channel::post(&self.instance_run_dir(instance), &request)
+    }
+
     /// Reads a container's last persisted state, whether or not its shim is alive. `None` if there is none.
     pub fn last_state(&self, instance: &InstanceId) -> Result<Option<ShimState>, OsError> {
         read_state(&self.instance_dir(instance), &self.instance_run_dir(instance))

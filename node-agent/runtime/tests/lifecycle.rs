@@ -122,6 +122,24 @@ fn lease_expiry_freezes_and_renewal_thaws() {
 }
 
 #[test]
+fn renewal_does_not_wait_for_a_stopped_shim() {
+    use nix::sys::signal::{Signal, kill};
+
+    let node = Node::new();
+    let bundle = node.script("stuck@1", FOREVER);
+    let container = node.start(&bundle);
+    let shim = nix::unistd::Pid::from_raw(container.lease(Some(0)).expect("lease").shim.pid);
+
+    kill(shim, Signal::SIGSTOP).expect("stop the shim");
+    let failure =
+        (0..1000).find_map(|_| node.runtime.renew_lease(&bundle.instance, boot_ms() + 60_000).err());
+    kill(shim, Signal::SIGCONT).expect("continue the shim");
+
+    assert_eq!(failure.expect("a full backlog").kind(), std::io::ErrorKind::WouldBlock);
+    eventually("a queued renewal thaws the container", || !container.status().expect("status").fenced);
+}
+
+#[test]
 fn expired_lease_does_not_thaw() {
     let node = Node::new();
     let bundle = node.script("late@1", FOREVER);

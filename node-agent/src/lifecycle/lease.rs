@@ -2,9 +2,9 @@
 //! its lease expires.
 
 use super::Lifecycle;
-use crate::instance::{InstanceContainer, active_containers};
+use crate::instance::{active_containers, runtime_id};
+use crate::machine::Machine;
 use anyhow::{Context as _, Result};
-use container_runtime::Adopted;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 
@@ -20,19 +20,14 @@ pub(crate) async fn lease(lifecycle: &Lifecycle, task: &TaskAssignment) -> Resul
 
 /// Sends the node's current lease expiry to the shims of a task's containers. A shim freezes its container
 /// when the lease expires.
-pub(crate) async fn renew(lifecycle: Lifecycle, id: InstanceId, expires_ms: u64) {
-    let renewed = lifecycle.machine.blocking_for(&id, move |machine, id| {
-        let renew = |member: &InstanceContainer| {
-            if let Adopted::Live(container, _) = machine.adopt(member)? {
-                container.lease(Some(expires_ms))?;
-            }
-            Ok(())
-        };
-        // Renew all leases before checking for errors, so that one failing shim doesn't affect the others.
-        let renewed: Vec<Result<()>> = active_containers(machine, id)?.iter().map(renew).collect();
-        renewed.into_iter().collect::<Result<()>>()
-    });
-    if let Err(error) = renewed.await {
-        tracing::debug!(instance = %id, "failed to renew lease: {error:#}");
+pub(crate) fn renew(machine: &Machine, id: &InstanceId, expires_ms: u64) {
+    let members = match active_containers(machine, id) {
+        Ok(members) => members,
+        Err(error) => return tracing::debug!(instance = %id, "failed to renew lease: {error:#}"),
+    };
+    for member in members {
+        if let Err(error) = machine.runtime.renew_lease(&runtime_id(&member), expires_ms) {
+            tracing::debug!(instance = %member, "failed to renew lease: {error}");
+        }
     }
 }

@@ -45,7 +45,15 @@ impl Shim {
             Ok(()) => ShimReply::Done { state: Box::new(self.state.clone()) },
             Err(refusal) => ShimReply::Refused { refusal },
         };
-        log_failure("failed to reply to a request", peer.send(&reply));
+        match peer.send(&reply) {
+            // Nobody waits for the reply to a lease's renewal.
+            Err(cause) if cause.kind() == io::ErrorKind::BrokenPipe => {
+                if let ShimReply::Refused { refusal } = reply {
+                    log_error("refused a request", &refusal);
+                }
+            }
+            sent => log_failure("failed to reply to a request", sent),
+        }
     }
 
     fn attach(&mut self, peer: Channel) {
