@@ -9,7 +9,7 @@ use dray_model::assignment::{
 };
 use dray_model::ids::{CheckpointName, InstanceId, MigrationId, TaskId};
 use dray_model::migration::{MigrationPhase, MigrationStats, Milestone, Side};
-use dray_model::task::{DesiredState, TaskPhase, TransferPhase};
+use dray_model::task::{DesiredState, Migratability, TaskPhase, TransferPhase};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -50,6 +50,22 @@ impl StatusReports {
             migrations: changed(&self.migrations, &earlier.migrations),
             checkpoints: changed(&self.checkpoints, &earlier.checkpoints),
         }
+    }
+
+    /// Whether these changes [since](Self::since) `earlier` can wait for others, and share their log entry.
+    /// That a task has arrived frozen follows from the commit, and that it can migrate is assumed anyway.
+    pub fn can_wait(&self, earlier: &StatusReports) -> bool {
+        let is_expected = |now: &TaskReport| match earlier.tasks.get(&now.task) {
+            None => now.transfer_phase == TransferPhase::Frozen,
+            Some(before) => {
+                before.migratability == Migratability::default()
+                    && *now == TaskReport { migratability: Migratability::Migratable, ..before.clone() }
+            }
+        };
+        self.migrations.is_empty()
+            && self.checkpoints.is_empty()
+            && !self.tasks.is_empty()
+            && self.tasks.values().all(is_expected)
     }
 }
 

@@ -37,7 +37,7 @@ use tonic::Streaming;
 
 /// Timeout for a scheduler to accept the connection and to send its welcome message.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval between migration progress reports to the leader.
+/// Interval between migration progress reports to the leader, and the longest that a status report waits.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maintains a session with the leader for the lifetime of the agent, reconnecting as needed.
@@ -206,10 +206,17 @@ impl Session {
                 },
                 _ = beat.tick() => self.send_heartbeat().await?,
                 _ = progress_tick.tick() => {
+                    let now = self.sources.reports.borrow().clone();
+                    self.report_status(now).await?;
                     self.report_progress().await?;
                     self.report(Report { warnings: self.agent.node.take_warnings(), ..Report::default() }).await?;
                 }
-                now = changed(&mut self.sources.reports) => self.report_status(now?).await?,
+                now = changed(&mut self.sources.reports) => {
+                    let now = now?;
+                    if !now.since(&self.sent.reports).can_wait(&self.sent.reports) {
+                        self.report_status(now).await?;
+                    }
+                }
                 now = changed(&mut self.sources.images) => self.report_images(now?).await?,
                 now = changed(&mut self.sources.checkpoints) => self.report_checkpoints(now?).await?,
                 now = changed(&mut self.sources.discarded_volumes) => self.report_volumes(now?).await?,

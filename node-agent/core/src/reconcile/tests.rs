@@ -471,3 +471,37 @@ fn source_restarts_a_lost_container_only_after_the_abort() {
         assert!(matches!(node.step(&assignment(&owned, &[]))[..], [InstanceAction::Start(_)]));
     }
 }
+
+#[test]
+fn only_expected_news_waits_for_another_report() {
+    use dray_model::task::{Migratability, TransferPhase};
+
+    let mut node = TestNode::default();
+    let run = assignment(&[task(1, DesiredState::Run)], &[]);
+    node.step(&run);
+    node.observe("redis-0@1", InstanceEvent::Started);
+    let with = |transfer_phase, migratability| {
+        let mut reports = StatusReports::new(&run, &node.observed);
+        let report = reports.tasks.values_mut().next().unwrap();
+        report.transfer_phase = transfer_phase;
+        report.migratability = migratability;
+        reports
+    };
+    let absent = StatusReports::default();
+    let running = with(TransferPhase::Idle, Migratability::Unknown);
+    let frozen = with(TransferPhase::Frozen, Migratability::Unknown);
+    let migratable = with(TransferPhase::Idle, Migratability::Migratable);
+    let blocked = with(TransferPhase::Idle, Migratability::Blocked("a queue".into()));
+
+    assert!(frozen.can_wait(&absent));
+    assert!(migratable.can_wait(&running));
+    for (before, now) in [
+        (&absent, &running),
+        (&running, &frozen),
+        (&frozen, &migratable),
+        (&running, &blocked),
+        (&blocked, &migratable),
+    ] {
+        assert!(!now.can_wait(before), "{before:?} to {now:?}");
+    }
+}
