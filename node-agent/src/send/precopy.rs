@@ -40,6 +40,8 @@ const DEADLINE_CHECKS_PER_SECOND: u64 = 4;
 
 /// The second sends what has changed during the first, which is long.
 const CATCH_UP_ROUNDS: u32 = 2;
+/// After a longer pre-copy, even an empty round is needed: it finds out whether the copy's clocks lag.
+const BRIEF_PRECOPY: Duration = Duration::from_millis(400);
 
 /// The pre-copy state of one task.
 pub(super) struct Precopy {
@@ -147,7 +149,11 @@ impl Precopy {
             if !state.converged || is_urgent(&self.source, self.migration_id()) {
                 break;
             }
-            self.pending()?;
+            let (memory_bytes, files) = self.pending()?;
+            let is_unchanged = memory_bytes == 0 && files.send_bytes == 0;
+            if is_unchanged && state.began.elapsed() < BRIEF_PRECOPY {
+                break;
+            }
             self.round(state, Duration::ZERO)?;
             if !self.engine.is_pre_restore() {
                 return Ok(false);
