@@ -50,9 +50,9 @@ pub(crate) async fn ask_silence(machine: &Machine, name: &NodeName, peer: &PeerN
     Some(PeerSilence { silence_ms: answer.into_inner().silence_ms, received_ms: boot_ms() })
 }
 
-/// Converts the status that a server returned to an error with only its message.
+/// Converts the status that a server returned to an error with only its message, or the cause of a transport failure.
 pub(crate) fn remote_error(status: Status) -> anyhow::Error {
-    anyhow!("{}", status.message())
+    anyhow!(dray_proto::status::cause(&status))
 }
 
 pub(crate) fn internal(error: impl Display) -> Status {
