@@ -108,7 +108,7 @@ pub(crate) async fn run_reconciler(images: Images) {
         let mut needs_retry = false;
         let known: BTreeSet<_> = wanted.iter().map(|image| pinned(&image.reference, &image.digest)).collect();
         images.pending_imports.prune(|image| known.contains(image));
-        for image in wanted {
+        for image in wanted.into_iter().filter(|image| !is_listed(&images, image)) {
             if let Err(error) = ensure(&images, &image).await {
                 tracing::warn!(image = image.reference, "failed to fetch image: {error:#}");
                 (needs_retry, needs_gc) = (true, true);
@@ -243,6 +243,11 @@ async fn is_present(images: &Images, reference: &ImageReference, digest: &Digest
         refresh(images).await;
     }
     Ok(known || named)
+}
+
+/// Whether the last listing of this node's images had this one.
+fn is_listed(images: &Images, image: &ImageAssignment) -> bool {
+    images.stored.borrow().get(&pinned(&image.reference, &image.digest)).is_some_and(|stored| !stored.removed)
 }
 
 /// Whether the node's current assignment (desired state) still marks the container image as unused.

@@ -12,6 +12,7 @@ use container_runtime::CpuClass;
 use dray_model::ids::InstanceId;
 use dray_model::spec::Resources;
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// How long a migrating task keeps its CPU priority after the guard is dropped. On the target, the guard is
@@ -25,9 +26,14 @@ const UNRESERVED_SHARES: u64 = 10;
 /// other containers, each of which still has a weight of 3 in the idle scheduling class.
 const FREEZING_SHARES: u64 = 1024;
 
-/// The task instances that have CPU priority because they are being dumped or restored. May contain
-/// duplicates.
-static FREEZING: Mutex<Vec<InstanceId>> = Mutex::new(Vec::new());
+static PRIORITIES: Mutex<Priorities> = Mutex::new(Priorities { freezing: Vec::new(), idle: BTreeSet::new() });
+
+struct Priorities {
+    /// The task instances that are being dumped or restored. May contain duplicates.
+    freezing: Vec<InstanceId>,
+    /// Those that already yield to them. In a drain, freezes overlap, and these need no writes.
+    idle: BTreeSet<InstanceId>,
+}
 
 /// Guard that gives a task being dumped or restored CPU priority over the node's other containers, until
 /// dropped.
@@ -67,10 +73,19 @@ pub(crate) fn cpu_shares(Resources { requests, limits }: Resources) -> u64 {
 }
 
 fn update(machine: &Machine, node: &NodeHandle, change: impl FnOnce(&mut Vec<InstanceId>)) {
-    let mut freezing = FREEZING.lock();
-    change(&mut freezing);
+    let Priorities { freezing, idle } = &mut *PRIORITIES.lock();
+    change(freezing);
+    let was_idle = std::mem::take(idle);
+
     for task in node.assignment().owned_and_incoming() {
         let id = task.instance();
+        if !freezing.is_empty() && !freezing.contains(&id) {
+            idle.insert(id.clone());
+            if was_idle.contains(&id) {
+                continue;
+            }
+        }
+
         for (member, container) in InstanceContainer::containers(&id, task) {
             let shares = cpu_shares(container.resources);
             let class = match (freezing.is_empty(), freezing.contains(&id)) {

@@ -14,7 +14,8 @@ use container_checkpoint::restore::TcpRestoreMode;
 use container_runtime::trim_heap;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
-use tokio::sync::oneshot;
+use std::time::Duration;
+use tokio::sync::{Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
 
 /// The agent components that perform reconciler actions. Cheap to clone.
@@ -109,7 +110,17 @@ pub(crate) async fn perform(
         parts.lifecycle.node.send_event(&id, event).await;
     }
     if ends_a_transfer {
-        // A transfer allocates a lot of memory, so return the freed heap to the OS.
+        trim_heap_soon().await;
+    }
+}
+
+/// Returns the memory that transfers have freed to the kernel, once for all that end at about the same time.
+async fn trim_heap_soon() {
+    const DELAY: Duration = Duration::from_secs(1);
+    static WAITING: Semaphore = Semaphore::const_new(1);
+
+    if let Ok(_permit) = WAITING.try_acquire() {
+        tokio::time::sleep(DELAY).await;
         tokio::task::spawn_blocking(trim_heap);
     }
 }

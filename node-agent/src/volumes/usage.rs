@@ -8,6 +8,7 @@ use crate::instance::local_volume;
 use crate::machine::Machine;
 use agent_core::disk::{ballast_bytes, is_under_pressure};
 use container_volume::{usage, usage_at_rest};
+use dray_model::assignment::Assignment;
 use dray_model::migration::Side;
 use dray_proto::internal::MeasureVolumesResponse;
 use dray_proto::v1::VolumeUsage;
@@ -42,10 +43,10 @@ pub(crate) fn measure(machine: &Machine, dirs: Vec<String>) -> MeasureVolumesRes
 /// Publishes whether the node is under disk pressure, and maintains the ballast file, which reserves the disk
 /// space needed to migrate a task off a full disk. Runs until the agent exits.
 pub(super) async fn watch_pressure(VolumeService { machine, node, disk_pressure, .. }: &VolumeService) {
+    let is_source = |assigned: &Assignment| assigned.migrations.values().any(|m| m.side == Side::Source);
     let mut assignment = node.watch_assignment();
     loop {
-        let is_task_leaving =
-            assignment.borrow_and_update().migrations.values().any(|m| m.side == Side::Source);
+        let is_task_leaving = is_source(&assignment.borrow_and_update());
         let before = *disk_pressure.borrow();
         let check = move |machine: &Machine| check_disk(machine, before == Some(true), is_task_leaving);
         match machine.blocking(check).await {
@@ -60,7 +61,8 @@ pub(super) async fn watch_pressure(VolumeService { machine, node, disk_pressure,
         }
         // The source learns of a migration before the target is prepared, so the ballast is freed before the
         // source's first write.
-        if let Ok(Err(_)) = tokio::time::timeout(PRESSURE_CHECK_INTERVAL, assignment.changed()).await {
+        let changed = assignment.wait_for(|assigned| is_source(assigned) != is_task_leaving);
+        if let Ok(Err(_)) = tokio::time::timeout(PRESSURE_CHECK_INTERVAL, changed).await {
             return;
         }
     }
