@@ -54,19 +54,34 @@ impl StatusReports {
 
     /// Whether these changes [since](Self::since) `earlier` can wait for others, and share their log entry.
     /// That a task has arrived frozen follows from the commit, and that it can migrate is assumed anyway.
-    pub fn can_wait(&self, earlier: &StatusReports) -> bool {
-        let is_expected = |now: &TaskReport| match earlier.tasks.get(&now.task) {
-            None => now.transfer_phase == TransferPhase::Frozen,
-            Some(before) => {
-                before.migratability == Migratability::default()
-                    && *now == TaskReport { migratability: Migratability::Migratable, ..before.clone() }
-            }
+    /// A migration's steps that nothing depends on wait only while another migration is under way.
+    pub fn can_wait(&self, earlier: &StatusReports, assignment: &Assignment) -> bool {
+        let is_minor = |report: &MigrationReport| {
+            let mut undecided =
+                assignment.migrations.values().filter(|one| one.phase < MigrationPhase::Committed);
+            matches!(report.milestone, Milestone::PreCopy | Milestone::Cleaned)
+                && undecided.any(|other| other.migration != report.migration)
         };
-        self.migrations.is_empty()
+
+        *self != StatusReports::default()
             && self.checkpoints.is_empty()
-            && !self.tasks.is_empty()
-            && self.tasks.values().all(is_expected)
+            && self.migrations.values().all(is_minor)
+            && self.tasks.values().all(|now| is_expected(now, earlier.tasks.get(&now.task)))
     }
+}
+
+fn is_expected(now: &TaskReport, before: Option<&TaskReport>) -> bool {
+    let Some(before) = before else { return now.transfer_phase == TransferPhase::Frozen };
+
+    let mut expected = before.clone();
+    if before.migratability == Migratability::Unknown && now.migratability == Migratability::Migratable {
+        expected.migratability = Migratability::Migratable;
+    }
+    if now.transfer_phase == TransferPhase::Copying {
+        expected.transfer_phase = TransferPhase::Copying;
+        expected.since_ms = now.since_ms;
+    }
+    *now == expected
 }
 
 /// Reports changes to the checkpoint files stored on the node at `here`. `now` and `sent` map each checkpoint

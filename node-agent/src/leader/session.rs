@@ -213,7 +213,7 @@ impl Session {
                 }
                 now = changed(&mut self.sources.reports) => {
                     let now = now?;
-                    if !now.since(&self.sent.reports).can_wait(&self.sent.reports) {
+                    if !now.since(&self.sent.reports).can_wait(&self.sent.reports, &self.assignment) {
                         self.report_status(now).await?;
                     }
                 }

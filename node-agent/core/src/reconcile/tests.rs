@@ -493,8 +493,8 @@ fn only_expected_news_waits_for_another_report() {
     let migratable = with(TransferPhase::Idle, Migratability::Migratable);
     let blocked = with(TransferPhase::Idle, Migratability::Blocked("a queue".into()));
 
-    assert!(frozen.can_wait(&absent));
-    assert!(migratable.can_wait(&running));
+    assert!(frozen.can_wait(&absent, &run));
+    assert!(migratable.can_wait(&running, &run));
     for (before, now) in [
         (&absent, &running),
         (&running, &frozen),
@@ -502,6 +502,20 @@ fn only_expected_news_waits_for_another_report() {
         (&running, &blocked),
         (&blocked, &migratable),
     ] {
-        assert!(!now.can_wait(before), "{before:?} to {now:?}");
+        assert!(!now.can_wait(before, &run), "{before:?} to {now:?}");
     }
+}
+
+#[test]
+fn minor_steps_wait_only_beside_another_migration() {
+    let can_wait = |phase, other_phase| {
+        let own = [migration(Side::Source, phase)];
+        let reports = StatusReports::new(&assignment(&[], &own), &ObservedState::default());
+        let other = MigrationAssignment { migration: MigrationId(2), ..migration(Side::Source, other_phase) };
+        reports.can_wait(&StatusReports::default(), &assignment(&[], &[own[0].clone(), other]))
+    };
+
+    assert!(can_wait(MigrationPhase::Resumed, MigrationPhase::PreCopy));
+    assert!(!can_wait(MigrationPhase::Resumed, MigrationPhase::Resumed));
+    assert!(!can_wait(MigrationPhase::PreCopy, MigrationPhase::PreCopy), "the container's loss is urgent");
 }
