@@ -174,7 +174,7 @@ impl Runtime {
         }
     }
 
-    /// Like [`Container::lease`], but never waits for the shim, so one that hangs doesn't delay the others.
+    /// Like [`Container::lease`], but only queues the request, so a shim that hangs doesn't delay the others.
     pub fn renew_lease(&self, instance: &InstanceId, until_ms: u64) -> io::Result<()> {
         let request = ShimRequest::Lease { until_ms: Some(until_ms) };
         channel::Channel::post(&self.instance_run_dir(instance), &request)

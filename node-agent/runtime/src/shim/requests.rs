@@ -204,11 +204,14 @@ impl Shim {
     }
 
     fn set_lease(&mut self, until_ms: Option<u64>) -> Result<(), Refusal> {
-        self.lease.set_until(until_ms).map_err(refused)?;
         if until_ms.is_some_and(|until_ms| until_ms <= boot_ms()) {
-            self.on_lease_expired();
+            // Renewals queue up while a freeze is slow, and must not each repeat it.
+            if !self.state.fenced {
+                self.on_lease_expired();
+            }
             return Ok(());
         }
+        self.lease.set_until(until_ms).map_err(refused)?;
         self.unfence().map_err(refused)
     }
 
