@@ -67,8 +67,7 @@ pub struct NodeNetwork {
     /// Packet socket for sending Ethernet frames. Kept open because opening and closing one takes longer than
     /// a send.
     pub(crate) sender: PacketSocket,
-    /// Cancellation flags for the forwarding of packets to tasks that just migrated away, by task address. A
-    /// flag is set when its task migrates back.
+    /// Ends the forwarding of packets to a task that has just migrated away, if it migrates back.
     pub(crate) relays: Mutex<BTreeMap<Ipv4Addr, CancellationToken>>,
     /// In-memory copy of the VXLAN tunnel's FDB: the node of each remote task address. Locked while the
     /// kernel's FDB and neighbor tables are updated.

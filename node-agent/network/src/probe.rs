@@ -14,12 +14,14 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
 
 use crate::address::{Mac, host_end_name};
 use crate::bridge::BRIDGE;
+use crate::firewall::list_addresses;
 use crate::floating::uplinks;
 use crate::netlink::LinkError;
 use crate::node::NodeNetwork;
 use crate::tool;
 
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
+const SOFTIRQ_DELAY: Duration = Duration::from_millis(20);
 const IP_HEADER_BYTES: usize = 20;
 const ICMP_ECHO_REQUEST: u8 = 8;
 const ICMP_ECHO_REPLY: u8 = 0;
@@ -62,7 +64,14 @@ impl NodeNetwork {
                 }
 
                 self.sender.send(self.links.buffer_peer, &self.probe_frame(destination))?;
-                Ok(!crate::firewall::list_addresses("probed")?.contains(&destination))
+                let has_arrived = || list_addresses("probed").map(|probed| probed.contains(&destination));
+                if has_arrived()? {
+                    return Ok(false);
+                }
+
+                // A busy kernel leaves the packet to ksoftirqd.
+                std::thread::sleep(SOFTIRQ_DELAY);
+                Ok(!has_arrived()?)
             })
             .map_err(io::Error::other)?
     }
