@@ -12,12 +12,14 @@ use container_runtime::CpuClass;
 use dray_model::ids::InstanceId;
 use dray_model::spec::Resources;
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 /// How long a migrating task keeps its CPU priority after the guard is dropped. On the target, the guard is
 /// dropped when the restore ends, but the task stays frozen until the migration is committed.
 const PRIORITY_LINGER: Duration = Duration::from_millis(200);
+/// How long a container is assumed to stay in the idle class. It leaves that if it is started anew.
+const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// CPU shares of a container without a CPU request. Equivalent to a request of 10m, so it gets what other
 /// containers leave unused.
@@ -26,13 +28,14 @@ const UNRESERVED_SHARES: u64 = 10;
 /// other containers, each of which still has a weight of 3 in the idle scheduling class.
 const FREEZING_SHARES: u64 = 1024;
 
-static PRIORITIES: Mutex<Priorities> = Mutex::new(Priorities { freezing: Vec::new(), idle: BTreeSet::new() });
+static PRIORITIES: Mutex<Priorities> =
+    Mutex::new(Priorities { freezing: Vec::new(), idled_at: BTreeMap::new() });
 
 struct Priorities {
     /// The task instances that are being dumped or restored. May contain duplicates.
     freezing: Vec<InstanceId>,
     /// Those that already yield to them. In a drain, freezes overlap, and these need no writes.
-    idle: BTreeSet<InstanceId>,
+    idled_at: BTreeMap<InstanceId, Instant>,
 }
 
 /// Guard that gives a task being dumped or restored CPU priority over the node's other containers, until
@@ -73,17 +76,18 @@ pub(crate) fn cpu_shares(Resources { requests, limits }: Resources) -> u64 {
 }
 
 fn update(machine: &Machine, node: &NodeHandle, change: impl FnOnce(&mut Vec<InstanceId>)) {
-    let Priorities { freezing, idle } = &mut *PRIORITIES.lock();
+    let Priorities { freezing, idled_at } = &mut *PRIORITIES.lock();
     change(freezing);
-    let was_idle = std::mem::take(idle);
+    let yields = |id: &InstanceId| !freezing.is_empty() && !freezing.contains(id);
+    idled_at.retain(|id, at| yields(id) && at.elapsed() < IDLE_REFRESH_INTERVAL);
 
     for task in node.assignment().owned_and_incoming() {
         let id = task.instance();
-        if !freezing.is_empty() && !freezing.contains(&id) {
-            idle.insert(id.clone());
-            if was_idle.contains(&id) {
-                continue;
-            }
+        if idled_at.contains_key(&id) {
+            continue;
+        }
+        if yields(&id) {
+            idled_at.insert(id.clone(), Instant::now());
         }
 
         for (member, container) in InstanceContainer::containers(&id, task) {
