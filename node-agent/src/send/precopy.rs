@@ -150,7 +150,7 @@ impl Precopy {
                 break;
             }
             let (memory_bytes, files) = self.pending()?;
-            let is_unchanged = memory_bytes == 0 && files.send_bytes == 0;
+            let is_unchanged = memory_bytes == 0 && files.read_bytes == 0 && files.send_bytes == 0;
             if is_unchanged && state.began.elapsed() < BRIEF_PRECOPY {
                 break;
             }
