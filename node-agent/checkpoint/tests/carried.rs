@@ -273,7 +273,7 @@ impl HugePages {
         let reserved = Self { before: Self::count()? };
         // CRIU recognizes huge pages only if it can map one when it starts. Every CRIU does that, so each
         // test that runs meanwhile may hold one for its dump and one for its restore.
-        let tests = std::thread::available_parallelism().ok()?.get() as u64;
+        let tests = thread::available_parallelism().ok()?.get() as u64;
         let wanted = reserved.before + 2 + 2 * tests;
         fs::write(Self::COUNT, wanted.to_string()).ok()?;
         (Self::count()? >= wanted).then_some(reserved)

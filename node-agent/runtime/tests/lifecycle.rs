@@ -123,12 +123,10 @@ fn lease_expiry_freezes_and_renewal_thaws() {
 
 #[test]
 fn renewal_does_not_wait_for_a_stopped_shim() {
-    use nix::sys::signal::{Signal, kill};
-
     let node = Node::new();
     let bundle = node.script("stuck@1", FOREVER);
     let container = node.start(&bundle);
-    let shim = nix::unistd::Pid::from_raw(container.lease(Some(0)).expect("lease").shim.pid);
+    let shim = Pid::from_raw(container.lease(Some(0)).expect("lease").shim.pid);
 
     kill(shim, Signal::SIGSTOP).expect("stop the shim");
     let failure =
