@@ -15,7 +15,7 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use container_checkpoint::inject::{InjectError, InjectionSession, inject_from_child, inject_syscalls};
+use container_checkpoint::inject::{ChildInjector, InjectError, InjectionSession, inject_syscalls};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use program::{Cgroup, TestProcess, print_line, role};
@@ -115,16 +115,16 @@ fn filtered() {
 fn injector() {
     print_line("ready");
     let pid = io::stdin().lines().next().expect("a line").expect("a pid").parse().expect("a number");
-    let myself = rustix::process::getpid();
-    let made = inject_from_child(pid, |visit| {
+    let injector = ChildInjector::new(|visit| {
+        let parent = getppid();
         let made = new_userfaultfd(visit);
         let _written = rustix::io::write(io::stdout(), b"> in between\n");
-        while getppid() == Some(myself) {
+        while getppid() == parent {
             thread::yield_now();
         }
         made
     });
-    panic!("the injector was not killed: {made:?}");
+    panic!("the injector was not killed: {:?}", injector.inject(pid));
 }
 
 fn new_userfaultfd(visit: &mut InjectionSession) -> Result<OwnedFd, InjectError> {
@@ -382,8 +382,9 @@ fn status(pid: i32, field: &str) -> String {
 fn helper_child_does_not_allocate() {
     let mut program = TestProcess::start("wait");
     heap::forbid_in_children();
+    let injector = ChildInjector::new(new_userfaultfd);
     for _ in 0..10 {
-        let made = inject_from_child(program.pid(), new_userfaultfd).expect("a descriptor");
+        let made = injector.inject(program.pid()).expect("a descriptor");
         let link = fs::read_link(format!("/proc/self/fd/{}", made.as_raw_fd())).expect("a link");
         assert!(link.ends_with("anon_inode:[userfaultfd]"));
     }
@@ -396,8 +397,12 @@ fn helper_child_reports_errors() {
     let cgroup = Cgroup::make();
     cgroup.take(&program);
     cgroup.freeze();
-    let refused = inject_from_child(program.pid(), new_userfaultfd);
+    let injector = ChildInjector::new(new_userfaultfd);
+    let refused = injector.inject(program.pid());
     assert!(matches!(refused, Err(InjectError::Busy { .. })), "{refused:?}");
+    assert_eq!(status(program.pid(), "TracerPid"), "0");
+
+    injector.inject(TestProcess::start("wait").pid()).expect("another child");
 }
 
 /// The tracee keeps running until ptrace has stopped it, so its seccomp filters must stay in force until

@@ -21,7 +21,7 @@
 //!   forget the section during the injected syscalls.
 //! - The tracer is a dedicated thread. When it exits for any reason, the kernel detaches from the tracee.
 //! - Only the tracer holds the tracee's saved state. If the tracer could be killed while the tracee lives on,
-//!   run the session in a child process ([`inject_from_child`]).
+//!   run the session in a child process ([`ChildInjector`]).
 //! - The tracee's other threads may be hostile and can change the instruction or the syscall's arguments. So
 //!   each syscall is verified before it executes, and interrupted if it takes too long.
 //!
@@ -44,7 +44,7 @@ mod saved_state;
 mod tracee;
 mod wait;
 
-pub use child::inject_from_child;
+pub use child::ChildInjector;
 pub use halt::{with_container_stopped, with_threads_stopped};
 pub use tracee::InjectionSession;
 
@@ -108,7 +108,7 @@ pub enum InjectError {
 
 /// Stops the main thread of process `pid` with ptrace, runs `work` to inject syscalls into it, and resumes
 /// it. Uses the long stop timeout meant for restored processes that have not run yet; use
-/// [`inject_from_child`] for running processes.
+/// [`ChildInjector`] for running processes.
 ///
 /// # Errors
 /// Fails if the process cannot be stopped or `work` fails. Unless the process has exited, it resumes

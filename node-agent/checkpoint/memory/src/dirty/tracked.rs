@@ -11,7 +11,7 @@ use super::process::{ProcessIdentity, is_alone_in_memory};
 use super::read::PageBatch;
 use super::{DirtyTracking, entries, maps};
 use checkpoint_process::bounded;
-use checkpoint_process::inject::{InjectError, inject_from_child, with_threads_stopped};
+use checkpoint_process::inject::{ChildInjector, InjectError, with_threads_stopped};
 use checkpoint_process::ranges::{Ranges, Span};
 use checkpoint_process::sys::protect;
 
@@ -236,13 +236,14 @@ fn scan_all(pid: i32) -> io::Result<ScannedPages> {
 }
 
 fn inject_userfaultfd(pid: i32) -> Result<OwnedFd, InjectError> {
-    let flags = protect::UFFD_CREATE_FLAGS.cast_unsigned().into();
-    inject_from_child(pid, |session| {
+    static INJECTOR: ChildInjector = ChildInjector::new(|session| {
+        let flags = protect::UFFD_CREATE_FLAGS.cast_unsigned().into();
         let number = session.syscall(libc::SYS_userfaultfd, [flags, 0, 0, 0, 0, 0])?;
         let uffd = session.take_fd(number)?;
         session.context("enable write protection", protect::enable_async(uffd.as_fd()))?;
         Ok(uffd)
-    })
+    });
+    INJECTOR.inject(pid)
 }
 
 #[cfg(test)]

@@ -6,16 +6,17 @@
 //! even if its parent dies.
 //!
 //! ```text
-//! parent: finds the instruction ─► forks ─► waits for the reply, with a timeout
-//! child:                             └─► injects ─► restores the tracee ─► sends the descriptor ─► exits
+//! parent: finds the instruction ─► asks ─► waits for the reply, with a timeout
+//! child:                             └─► injects ─► restores the tracee ─► sends the descriptor
 //! ```
 //!
 //! Locks held by the parent's other threads are never released in the child. So after the fork, the child
-//! must not allocate, and writes nothing but its reply.
+//! must not allocate, and writes nothing but its replies.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
 use std::time::Duration;
 
@@ -23,46 +24,109 @@ use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
+    SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, send, sendmsg, socketpair,
 };
 
-use super::tracee::{InjectionSession, trace_error};
+use super::tracee::{InjectionSession, locate_instruction, trace_error};
 use super::{InjectError, run_session};
 use crate::sys::fork::fork_with;
-use dray_linux::process::wait_readable;
+use dray_linux::process::{pidfd, wait_readable};
 
 /// Timeout for the reply of the forked child that injects syscalls. It expires only if the tracee was frozen
 /// during the injection or its other threads interfere.
 const CHILD_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs a [syscall injection session](super::inject_syscalls) in a forked child and returns the descriptor
-/// that it produces. The tracee's state is restored even if the caller is killed. `work` must not allocate.
-///
-/// # Errors
-/// Fails if the session fails or times out. After a timeout, the child keeps running until it has restored
-/// the tracee.
-pub fn inject_from_child(
-    pid: i32,
-    work: impl FnOnce(&mut InjectionSession) -> Result<OwnedFd, InjectError>,
-) -> Result<OwnedFd, InjectError> {
-    let session = InjectionSession::open(pid)?;
-    let pair = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None);
-    let (ours, theirs) = pair.map_err(|errno| trace_error(pid, "create a socket pair", errno.into()))?;
-    let [process, memory] = session.descriptors();
-    let keep = [process, memory, theirs.as_raw_fd()];
-    let child =
-        fork_with(keep, || send_reply(&theirs, &run_session(session, super::RUNNING_STOP_TIMEOUT, work)));
-    let child = child.map_err(|cause| trace_error(pid, "fork the tracer", cause))?;
-    drop(theirs);
-    let child = Pid::from_raw(child);
-    if matches!(wait_readable(&ours, CHILD_REPLY_TIMEOUT), Ok(false)) {
-        thread::spawn(move || waitpid(child, None));
-        return Err(InjectError::Busy { pid });
+/// How long a child takes new sessions. A fork of the agent costs more than a session, but the child keeps
+/// a copy of the agent's memory.
+const CHILD_LIFETIME: Duration = Duration::from_millis(500);
+
+/// Gets a descriptor from a stopped process. Must not allocate.
+type Work = fn(&mut InjectionSession) -> Result<OwnedFd, InjectError>;
+
+/// Runs one kind of [syscall injection session](super::inject_syscalls) in forked children.
+#[derive(Debug)]
+pub struct ChildInjector {
+    work: Work,
+    idle: Mutex<Vec<Weak<Child>>>,
+}
+
+/// Exits when its socket is closed.
+#[derive(Debug)]
+struct Child {
+    socket: OwnedFd,
+    process: OwnedFd,
+}
+
+impl ChildInjector {
+    pub const fn new(work: Work) -> Self {
+        Self { work, idle: Mutex::new(Vec::new()) }
     }
-    let reply = receive(&ours);
-    // The child has replied and exits on its own.
-    let _reaped = waitpid(child, None);
-    reply.map_err(|cause| from_errno(pid, cause))
+
+    /// Returns the descriptor that a session with `pid` produces. The tracee's state is restored even if the
+    /// caller is killed.
+    ///
+    /// # Errors
+    /// Fails if the session fails or times out. After a timeout, the child keeps running until it has restored
+    /// the tracee.
+    pub fn inject(&self, pid: i32) -> Result<OwnedFd, InjectError> {
+        let request = [i64::from(pid).to_ne_bytes(), locate_instruction(pid)?.to_ne_bytes()];
+        let child = self.take_child().map_err(|cause| trace_error(pid, "fork the tracer", cause))?;
+
+        send(&child.socket, request.as_flattened(), SendFlags::NOSIGNAL)
+            .map_err(|errno| trace_error(pid, "reach the tracer", errno.into()))?;
+        if matches!(wait_readable(&child.socket, CHILD_REPLY_TIMEOUT), Ok(false)) {
+            return Err(InjectError::Busy { pid });
+        }
+
+        let reply = receive(&child.socket);
+        if reply.is_ok() {
+            self.idle().push(Arc::downgrade(&child));
+        } else {
+            // The tracee is free for another tracer only afterwards.
+            let _exited = wait_readable(&child.process, CHILD_REPLY_TIMEOUT);
+        }
+        reply.map_err(|cause| from_errno(pid, cause))
+    }
+
+    fn take_child(&self) -> io::Result<Arc<Child>> {
+        while let Some(child) = self.idle().pop() {
+            if let Some(child) = child.upgrade() {
+                return Ok(child);
+            }
+        }
+
+        let (socket, theirs) =
+            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
+        let pid = fork_with([theirs.as_raw_fd()], || serve(&theirs, self.work))?;
+        let child = Arc::new(Child { socket, process: pidfd(pid)? });
+
+        let kept = child.clone();
+        thread::Builder::new().name("injector".into()).spawn(move || {
+            thread::sleep(CHILD_LIFETIME);
+            drop(kept);
+            waitpid(Pid::from_raw(pid), None)
+        })?;
+        Ok(child)
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<Weak<Child>>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The child's loop. It ends after a failure, because only an exit detaches a tracee that has never stopped.
+fn serve(socket: &OwnedFd, work: Work) {
+    let mut request = [[0; 8]; 2];
+    while rustix::io::read(socket, request.as_flattened_mut()) == Ok(size_of_val(&request)) {
+        let Ok(pid) = i32::try_from(i64::from_ne_bytes(request[0])) else { return };
+        let done = InjectionSession::open_at(pid, u64::from_ne_bytes(request[1]))
+            .and_then(|session| run_session(session, super::RUNNING_STOP_TIMEOUT, work));
+
+        send_reply(socket, &done);
+        if done.is_err() {
+            return;
+        }
+    }
 }
 
 /// Sends the result of a syscall injection, a file descriptor or an errno, to the parent process.

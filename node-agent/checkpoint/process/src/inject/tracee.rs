@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
@@ -45,11 +45,14 @@ enum SessionState {
 impl InjectionSession {
     /// Opens the process's pidfd and memory and finds a `syscall` instruction, without attaching to it.
     pub fn open(pid: i32) -> Result<Self, InjectError> {
-        let seize = |cause: io::Error| InjectError::Seize { pid, cause };
-        let (process, memory) = (pidfd(pid).map_err(seize)?, open_memory(pid).map_err(seize)?);
-        // Search for the instruction while the process is still running, to shorten its pause. It is verified
-        // again once the process has stopped.
-        let instruction = find_instruction(pid, &memory)?;
+        Self::open_at(pid, locate_instruction(pid)?)
+    }
+
+    /// Like [`Self::open`] with the result of [`locate_instruction`]. Doesn't allocate.
+    pub(super) fn open_at(pid: i32, instruction: u64) -> Result<Self, InjectError> {
+        let seize = |cause| InjectError::Seize { pid, cause };
+        let process = pidfd(pid).map_err(seize)?;
+        let memory = open_proc_file(pid, "mem", OFlags::RDWR).map_err(seize)?.into();
         Ok(Self { pid, process, memory, instruction, state: SessionState::Detached })
     }
 
@@ -87,11 +90,6 @@ impl InjectionSession {
             session.restore_signal_mask(&saved)?;
         }
         done
-    }
-
-    /// Returns the tracee's pidfd and `/proc/PID/mem` descriptor.
-    pub(super) fn descriptors(&self) -> [RawFd; 2] {
-        [self.process.as_raw_fd(), self.memory.as_raw_fd()]
     }
 
     /// Prepares the stopped tracee for injection: saves its state, suspends its seccomp filters and blocks
@@ -335,6 +333,13 @@ impl Drop for InjectionSession {
         // detaches the tracee.
         let _ended = self.restore_and_detach();
     }
+}
+
+/// Searches for a `syscall` instruction while the process is still running, to shorten its pause. It is
+/// verified again once the process has stopped.
+pub(super) fn locate_instruction(pid: i32) -> Result<u64, InjectError> {
+    let memory = open_memory(pid).map_err(|cause| InjectError::Seize { pid, cause })?;
+    find_instruction(pid, &memory)
 }
 
 pub(super) fn trace_error(pid: i32, operation: &'static str, cause: io::Error) -> InjectError {

@@ -10,7 +10,7 @@ use nix::sys::signal::{SigSet, SigmaskHow};
 /// Forks a child that runs `work` and exits. The child blocks all signals and closes every descriptor except
 /// `keep` and stdio. `work` may make system calls but must not allocate, because locks held by the caller's
 /// other threads are never released in the child.
-pub fn fork_with(keep: [RawFd; 3], work: impl FnOnce()) -> io::Result<libc::pid_t> {
+pub fn fork_with<const N: usize>(keep: [RawFd; N], work: impl FnOnce()) -> io::Result<libc::pid_t> {
     // Block signals: the parent's handlers might write to descriptors that the child has closed.
     let before = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
     // SAFETY: the child never returns from this function, and callers guarantee that `work` is
@@ -28,7 +28,7 @@ pub fn fork_with(keep: [RawFd; 3], work: impl FnOnce()) -> io::Result<libc::pid_
 }
 
 /// Closes all descriptors except `keep` and stdio.
-fn close_others(mut keep: [RawFd; 3]) {
+fn close_others<const N: usize>(mut keep: [RawFd; N]) {
     keep.sort_unstable();
     let mut first = libc::STDERR_FILENO + 1;
     for kept in keep.into_iter().chain([RawFd::MAX]) {
