@@ -18,7 +18,7 @@ use futures::future::join_all;
 use scheduler_core::assignment::CheckpointAssignments;
 use scheduler_core::balance::Balancer;
 use scheduler_core::load::Metrics;
-use scheduler_core::plan::{PlanStep, PlannerConfig};
+use scheduler_core::plan::{PlanStep, PlannerConfig, admissions_after};
 use scheduler_core::{Op, Reply, State, plan};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -112,6 +112,7 @@ impl Leader {
             self.cluster.handle().view(|state| {
                 let planned = self.plan(state, &planning).into_iter();
                 steps.extend(planned.filter_map(|step| prepulls.admit(state, step)));
+                steps.extend(admissions_after(&steps, state, &planning));
             });
             self.cluster.handle().instruments().planning.observe(started.elapsed().as_secs_f64());
             // Balancing needs an up-to-date state, so a round runs only when no other steps are pending, or

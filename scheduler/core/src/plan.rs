@@ -18,6 +18,8 @@ mod rollout;
 
 pub(crate) use placement::{by_priority, tasks_to_place};
 
+pub use queue::admissions_after;
+
 use crate::command::{Op, Preemption};
 use crate::disruption_budget::DisruptionBudgets;
 use crate::load::ClusterLoad;

@@ -2,8 +2,9 @@
 //! nodes). Migrations that share a node or link start in request order, so that none starves. A migration
 //! that waits only for its link doesn't block other migrations from using its nodes.
 
-use super::{Plan, PlannerConfig};
-use crate::command::Op;
+use super::{Plan, PlanStep, PlannerConfig};
+use crate::apply::apply;
+use crate::command::{Command, Op};
 use crate::migration_group::{self, LimitScope};
 use crate::state::State;
 use dray_model::ids::MigrationId;
@@ -33,6 +34,22 @@ pub(super) fn plan_admissions(state: &State, config: &PlannerConfig, plan: &mut 
         plan.push(reserve_op(state, first.id, &scopes, config), "next in the migration queue");
         scopes.into_iter().for_each(|scope| *busy.entry(scope).or_insert(0) += 1);
     }
+}
+
+/// If `steps` only request migrations, returns those that start them, so that a drain needs one log entry
+/// for both. If another request comes first and takes an ID, `apply` still checks the limits.
+pub fn admissions_after(steps: &[PlanStep], state: &State, config: &PlannerConfig) -> Vec<PlanStep> {
+    if steps.is_empty() || !steps.iter().all(|step| matches!(step.op, Op::CreateMigration { .. })) {
+        return Vec::new();
+    }
+
+    let mut projected = state.clone();
+    let requests = Op::Batch { steps: steps.iter().map(|step| step.op.clone()).collect() };
+    apply(&mut projected, state.applied() + 1, &Command::new(state.clock_ms(), requests));
+
+    let mut plan = Plan { steps_max: config.steps_max, ..Plan::default() };
+    plan_admissions(&projected, config, &mut plan);
+    plan.steps
 }
 
 fn reserve_op(

@@ -399,7 +399,8 @@ impl World {
     fn plan(&mut self) -> Result<(), TestCaseError> {
         let plan = plan(&self.state, self.now_ms, &PlannerConfig::default());
         prop_assert_eq!(&plan, &scheduler_core::plan(&self.other, self.now_ms, &PlannerConfig::default()));
-        for step in plan.steps {
+        let admissions = plan::admissions_after(&plan.steps, &self.state, &PlannerConfig::default());
+        for step in plan.steps.into_iter().chain(admissions) {
             let refusal = self.apply(step.op.clone())?.err();
             prop_assert_eq!(refusal, None, "planned step {:?} was rejected", step);
         }

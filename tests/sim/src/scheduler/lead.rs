@@ -126,7 +126,9 @@ impl Scheduler {
         let verdicts = leading.tracker.as_mut().map(|tracker| {
             [tracker.verdicts(state, local_ms), tracker.silence_changes(state, local_ms)].concat()
         });
-        let steps = plan(state, now_ms, &self.planning).steps.into_iter().map(|step| step.op);
+        let mut steps = plan(state, now_ms, &self.planning).steps;
+        steps.extend(plan::admissions_after(&steps, state, &self.planning));
+        let steps = steps.into_iter().map(|step| step.op);
         let ops: Vec<Op> = verdicts
             .unwrap_or_default()
             .into_iter()
