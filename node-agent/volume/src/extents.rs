@@ -69,7 +69,7 @@ impl<'a> Extents<'a> {
 
     /// Returns the first data region at or after `from` in the sparse disk image, or an empty range at the
     /// end of the image if there is none.
-    fn find_content(&self, from: u64) -> rustix::io::Result<Range<u64>> {
+    pub(crate) fn find_content(&self, from: u64) -> rustix::io::Result<Range<u64>> {
         let start = match seek(self.image, SeekFrom::Data(from)) {
             Err(Errno::NXIO) => return Ok(self.size_bytes..self.size_bytes),
             result => result?,

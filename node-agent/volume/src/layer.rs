@@ -7,6 +7,7 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use dray_linux::inodes::{LOWEST_INODE, ext4_settings};
@@ -21,6 +22,7 @@ use crate::image::{CreateError, create_sparse_file, mke2fs, remove_lost_and_foun
 use crate::loop_device::LoopDevice;
 use crate::mount::{MountError, detached_ext4, open_volume, sync, usage};
 use crate::sys;
+use crate::template::ImageTemplate;
 
 /// Without backup superblocks and `flex_bg`, mke2fs writes only the first and the last block group.
 const FEATURES: &str = "none,has_journal,ext_attr,dir_index,filetype,extent,sparse_super,sparse_super2,\
@@ -108,7 +110,7 @@ impl LayerDisk {
     /// # Errors
     /// As for [`Self::create_for_image`].
     pub fn create_writable(&self, capacity_bytes: u64) -> Result<(), CreateError> {
-        self.format(capacity_bytes, &["-i", "16384"])?;
+        self.format_writable(capacity_bytes)?;
         self.allocate(PREALLOCATED_BYTES_MIN)?;
         self.mount_new("nodiscard")
     }
@@ -194,6 +196,21 @@ impl LayerDisk {
     /// Whether ext4 has given up on the layer, because the node's disk was full or has failed.
     pub fn has_failed(&self) -> Result<bool, MountError> {
         has_errors(&self.files())
+    }
+
+    /// A node's writable layers all have one capacity, so the first is the template for the others. They share
+    /// its UUID, by which nothing refers to them.
+    fn format_writable(&self, capacity_bytes: u64) -> Result<(), CreateError> {
+        static FIRST: OnceLock<(u64, ImageTemplate)> = OnceLock::new();
+
+        if let Some((_, template)) = FIRST.get().filter(|(capacity, _)| *capacity == capacity_bytes) {
+            return Ok(template.write(&self.image())?);
+        }
+        self.format(capacity_bytes, &["-i", "16384"])?;
+        if let Some(template) = ImageTemplate::read(&self.image())? {
+            FIRST.get_or_init(|| (capacity_bytes, template));
+        }
+        Ok(())
     }
 
     fn format(&self, capacity_bytes: u64, arguments: &[&str]) -> Result<(), CreateError> {

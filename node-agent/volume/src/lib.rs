@@ -47,6 +47,7 @@ mod source;
 mod stream;
 mod sys;
 mod target;
+mod template;
 mod trace;
 mod tracker;
 mod undo;
