@@ -156,7 +156,9 @@ impl Pool {
                 self.below.append(&mut batch);
             }
             for earlier in batch {
-                self.keep(earlier, &range)?;
+                if self.keep(earlier, &range)? >= *range.end() {
+                    break;
+                }
             }
             if reached >= *range.end() {
                 return Ok(());

@@ -57,6 +57,8 @@ pub(crate) struct Inbox {
     pub(super) is_precopy: bool,
     /// The thread that syncs received files to disk.
     flushing: Option<JoinHandle<()>>,
+    /// How much had been received when that began.
+    flushed_bytes: u64,
 }
 
 /// The metadata and memory of a fully received migrating task, which are the input to the CRIU restore.
@@ -85,6 +87,7 @@ impl Inbox {
             page_writer: None,
             is_precopy: false,
             flushing: None,
+            flushed_bytes: 0,
         }
     }
 
@@ -194,9 +197,15 @@ impl Inbox {
     /// Starts syncing the files of the last pre-copy round to disk in the background, to shorten the sync
     /// after the task resumes.
     pub(crate) fn flush(&mut self) {
-        if self.flushing.as_ref().is_some_and(|flushing| !flushing.is_finished()) {
+        /// Less is synced about as quickly as nothing.
+        const BYTES_MIN: u64 = 64 << 10;
+
+        let is_busy = self.flushing.as_ref().is_some_and(|flushing| !flushing.is_finished());
+        if is_busy || self.bytes - self.flushed_bytes < BYTES_MIN {
             return;
         }
+        self.flushed_bytes = self.bytes;
+
         let (machine, id) = (self.target.machine.clone(), self.incoming.id.clone());
         self.flushing = Some(tokio::task::spawn_blocking(move || {
             // A container that has finished on the source has no directory.

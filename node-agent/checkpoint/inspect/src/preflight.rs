@@ -236,7 +236,11 @@ fn gather(init: i32, freezer: &Freezer, sockets: SocketAccess<'_>) -> Result<Con
 /// usage and pending connections.
 fn add_slow_facts(facts: &mut ContainerFacts) -> io::Result<()> {
     let init = facts.init.pid;
-    facts.locks = facts::locks()?;
+    let mut descriptors = facts.processes.iter().flat_map(|process| &process.descriptors);
+    // Reading the node's locks waits for an RCU grace period.
+    if descriptors.any(|fd| fd.link.starts_with('/') && fd.link != "/dev/null") {
+        facts.locks = facts::locks()?;
+    }
     facts.processes.iter_mut().for_each(|process| process.memory = facts::memory(process.pid));
     facts.half_open = diag::half_open_ports(init)?;
     let handshakes = diag::pending_sockets(init)?;
