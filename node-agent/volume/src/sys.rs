@@ -170,6 +170,7 @@ pub(crate) fn resident_pages(file: &File, pages: Range<usize>) -> io::Result<Vec
         if start == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
+        libc::madvise(start, length, libc::MADV_DONTFORK);
         let result = if libc::mincore(start, length, resident.as_mut_ptr()) == 0 {
             Ok(resident)
         } else {

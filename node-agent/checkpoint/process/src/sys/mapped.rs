@@ -36,14 +36,23 @@ impl MappedFile {
             SigAction::new(SigHandler::SigAction(on_bus_error), SaFlags::SA_ONSTACK, SigSet::empty());
         // SAFETY: the handler makes only system calls, and touches a thread-local that needs no initialization.
         (*PREVIOUS_ACTION.get_or_init(|| unsafe { sigaction(Signal::SIGBUS, &action) }))?;
+        Self::map(file, 0, pages, PROT_READ)
+    }
+
+    fn map(file: BorrowedFd<'_>, offset: u64, pages: usize, protection: i32) -> io::Result<Self> {
+        let length = pages * PAGE;
         // SAFETY: the kernel chooses an unused address.
-        let start =
-            unsafe { libc::mmap(null_mut(), pages * PAGE, PROT_READ, MAP_SHARED, file.as_raw_fd(), 0) };
+        let start = unsafe {
+            libc::mmap(null_mut(), length, protection, MAP_SHARED, file.as_raw_fd(), offset.cast_signed())
+        };
         if start == MAP_FAILED {
-            Err(io::Error::last_os_error())
-        } else {
-            Ok(Self { address: start.expose_provenance(), pages })
+            return Err(io::Error::last_os_error());
         }
+
+        // A forked helper would keep the file, its file system and their space in use.
+        // SAFETY: the advice changes nothing in this process.
+        unsafe { libc::madvise(start, length, libc::MADV_DONTFORK) };
+        Ok(Self { address: start.expose_provenance(), pages })
     }
 
     pub fn span(&self) -> Span {
@@ -81,15 +90,7 @@ pub fn write_huge_pages(file: BorrowedFd<'_>, page_bytes: u64, offset: u64, byte
         (offset - offset % page_bytes, (offset + bytes.len() as u64).next_multiple_of(page_bytes));
     let [skipped, length] =
         [offset - start, end - start].map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
-    let protection = PROT_READ | libc::PROT_WRITE;
-    // SAFETY: the kernel chooses an unused address.
-    let mapped = unsafe {
-        libc::mmap(null_mut(), length, protection, MAP_SHARED, file.as_raw_fd(), start.cast_signed())
-    };
-    if mapped == MAP_FAILED {
-        return Err(io::Error::last_os_error());
-    }
-    let mapping = MappedFile { address: mapped.expose_provenance(), pages: length / PAGE };
+    let mapping = MappedFile::map(file, start, length / PAGE, PROT_READ | libc::PROT_WRITE)?;
     // Unlike a copy, this call reports a missing page as an error.
     let remote = [RemoteIoVec { base: mapping.address + skipped, len: bytes.len() }];
     let written = process_vm_writev(nix::unistd::getpid(), &[io::IoSlice::new(bytes)], &remote)?;
@@ -117,6 +118,16 @@ mod tests {
     use std::os::fd::AsFd;
 
     use super::*;
+
+    #[test]
+    fn children_do_not_inherit_the_mapping() {
+        use procfs::process::{Process, VmFlags};
+
+        let mapped = MappedFile::new(tempfile::tempfile().unwrap().as_fd(), 1).unwrap();
+        let maps = Process::myself().unwrap().smaps().unwrap();
+        let own = maps.iter().find(|map| map.address.0 == mapped.span().start).unwrap();
+        assert!(own.extension.vm_flags.contains(VmFlags::DC));
+    }
 
     #[test]
     fn truncation_fails_the_read() {
