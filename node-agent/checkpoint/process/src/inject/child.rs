@@ -24,7 +24,8 @@ use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, SocketFlags, SocketType, recvmsg, send, sendmsg, socketpair,
+    SendAncillaryMessage, SendFlags, Shutdown, SocketFlags, SocketType, recvmsg, send, sendmsg, shutdown,
+    socketpair,
 };
 
 use super::tracee::{InjectionSession, locate_instruction, trace_error};
@@ -82,7 +83,8 @@ impl ChildInjector {
         if reply.is_ok() {
             self.idle().push(Arc::downgrade(&child));
         } else {
-            // The tracee is free for another tracer only afterwards.
+            // The tracee is free for another tracer only once this one has exited.
+            let _has_hung_up = shutdown(&child.socket, Shutdown::Both);
             let _exited = wait_readable(&child.process, CHILD_REPLY_TIMEOUT);
         }
         reply.map_err(|cause| from_errno(pid, cause))
@@ -98,7 +100,20 @@ impl ChildInjector {
         let (socket, theirs) =
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         let pid = fork_with([theirs.as_raw_fd()], || serve(&theirs, self.work))?;
-        let child = Arc::new(Child { socket, process: pidfd(pid)? });
+        Child::adopt(pid, socket).inspect_err(|_| {
+            let _reaped = waitpid(Pid::from_raw(pid), None);
+        })
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<Weak<Child>>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Child {
+    /// Keeps the socket open for [`CHILD_LIFETIME`], and reaps the child afterwards.
+    fn adopt(pid: i32, socket: OwnedFd) -> io::Result<Arc<Self>> {
+        let child = Arc::new(Self { socket, process: pidfd(pid)? });
 
         let kept = child.clone();
         thread::Builder::new().name("injector".into()).spawn(move || {
@@ -107,10 +122,6 @@ impl ChildInjector {
             waitpid(Pid::from_raw(pid), None)
         })?;
         Ok(child)
-    }
-
-    fn idle(&self) -> MutexGuard<'_, Vec<Weak<Child>>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
