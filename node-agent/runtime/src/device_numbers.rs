@@ -156,7 +156,8 @@ impl Pool {
                 self.below.append(&mut batch);
             }
             for earlier in batch {
-                if self.keep(earlier, &range)? >= *range.end() {
+                // A later one is lower only if a number has just become free, which a reservation must catch.
+                if self.keep(earlier, &range)? >= *range.end() && self.reserved.is_none() {
                     break;
                 }
             }
