@@ -49,6 +49,7 @@ pub fn admissions_after(steps: &[PlanStep], state: &State, config: &PlannerConfi
 
     let mut plan = Plan { steps_max: config.steps_max, ..Plan::default() };
     plan_admissions(&projected, config, &mut plan);
+    plan.steps.retain(|step| matches!(step.op, Op::ReserveMigration { .. }));
     plan.steps
 }
 
