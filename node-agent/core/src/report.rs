@@ -54,7 +54,7 @@ impl StatusReports {
 
     /// Whether these changes [since](Self::since) `earlier` can wait for others, and share their log entry.
     /// That a task has arrived frozen follows from the commit, and that it can migrate is assumed anyway.
-    /// A migration's steps that nothing depends on wait only while another migration is under way.
+    /// A migration's steps that delay no freeze wait only while another migration is under way.
     pub fn can_wait(&self, earlier: &StatusReports, assignment: &Assignment) -> bool {
         let is_minor = |report: &MigrationReport| {
             let mut undecided =
