@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 /// How long a migrating task keeps its CPU priority after the guard is dropped. On the target, the guard is
 /// dropped when the restore ends, but the task stays frozen until the migration is committed.
 const PRIORITY_LINGER: Duration = Duration::from_millis(200);
-/// How long a container is assumed to stay in the idle class. It leaves that if it is started anew.
+/// How long a container is assumed to stay in the idle class. It leaves that if it is started again.
 const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// CPU shares of a container without a CPU request. Equivalent to a request of 10m, so it gets what other
