@@ -17,6 +17,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval between checks of the disk's free space.
@@ -46,7 +47,8 @@ pub(super) async fn watch_pressure(VolumeService { machine, node, disk_pressure,
     let is_source = |assigned: &Assignment| assigned.migrations.values().any(|m| m.side == Side::Source);
     let mut assignment = node.watch_assignment();
     loop {
-        let is_task_leaving = is_source(&assignment.borrow_and_update());
+        let seen = assignment.borrow_and_update().clone();
+        let is_task_leaving = is_source(&seen);
         let before = *disk_pressure.borrow();
         let check = move |machine: &Machine| check_disk(machine, before == Some(true), is_task_leaving);
         match machine.blocking(check).await {
@@ -61,7 +63,10 @@ pub(super) async fn watch_pressure(VolumeService { machine, node, disk_pressure,
         }
         // The source learns of a migration before the target is prepared, so the ballast is freed before the
         // source's first write.
-        let changed = assignment.wait_for(|assigned| is_source(assigned) != is_task_leaving);
+        // Under pressure, any change may have freed space.
+        let has_pressure = *disk_pressure.borrow() == Some(true);
+        let changed = assignment
+            .wait_for(|now| is_source(now) != is_task_leaving || (has_pressure && !Arc::ptr_eq(now, &seen)));
         if let Ok(Err(_)) = tokio::time::timeout(PRESSURE_CHECK_INTERVAL, changed).await {
             return;
         }
