@@ -81,7 +81,11 @@ fn stuck_task(world: &World, state: &State, task: &Task) -> Option<String> {
     let container = machine.kernel.containers.get(&InstanceId { task: id.clone(), epoch: task.epoch });
     let runs = container.is_some_and(|one| one.state == ContainerState::Running);
     let is_overcommitted = !state.used(&node.name).fits(node.info.allocatable()) && !node.draining;
-    let may_leave = task.revision == workload.revision && workload.spec.max_unavailable.is_none();
+    // After several failed migrations in a row, the next attempt can be later than the run's end.
+    let history = &task.migration_history;
+    let backs_off = history.urgent_retry_ms().is_none() && history.backoff_ms(state.clock_ms()) > 0;
+    let may_leave =
+        task.revision == workload.revision && workload.spec.max_unavailable.is_none() && !backs_off;
 
     if runs != task.observed.is_ready() {
         Some(format!("{id} is wrongly shown as {:?}", task.observed.phase))
