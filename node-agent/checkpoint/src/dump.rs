@@ -116,7 +116,7 @@ impl PreparedDump {
     /// Fails if CRIU doesn't start. The task is unaffected.
     pub fn start(criu: &Criu, main: &DumpSpec, sidecars: &[&DumpSpec]) -> Result<Self, DumpError> {
         vmas::prepare();
-        escaped::prepare();
+        escaped::prepare()?;
 
         let mut containers = Vec::new();
         for spec in [main].iter().chain(sidecars) {

@@ -6,8 +6,7 @@
 //! - CRIU resumes a thread with a **pending stop signal** until the signal stops it, but the kernel may
 //!   discard the signal instead.
 //!
-//! `/proc` does not expose the mode of a frozen thread, so a BPF task iterator reads it. Without BPF, nothing
-//! is detected.
+//! `/proc` does not expose the mode of a frozen thread, so a BPF task iterator reads it.
 
 use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
@@ -24,20 +23,31 @@ const STOP_SIGNALS: u64 = 1 << (libc::SIGSTOP - 1) | 1 << (libc::SIGTSTP - 1);
 
 /// Loads the BPF iterator that reads each thread's CPU mode and pending signals, on first use. Loading is
 /// slow, so call this before freezing a container.
-pub(crate) fn prepare() -> Option<&'static OwnedFd> {
-    static PROGRAM: OnceLock<Option<OwnedFd>> = OnceLock::new();
-    let load = || {
-        let types = BtfTypes::of_kernel()?;
-        // Before Linux 6.1, the task iterator cannot be restricted to one process.
-        types.offset("bpf_iter_seq_task_common", "pid")?;
-        bpf::load(&program(types)?, types.function("bpf_iter_task")?).ok()
-    };
-    PROGRAM.get_or_init(load).as_ref()
+pub(crate) fn prepare() -> Result<&'static OwnedFd, HookRefusal> {
+    static PROGRAM: OnceLock<OwnedFd> = OnceLock::new();
+    if let Some(program) = PROGRAM.get() {
+        return Ok(program);
+    }
+
+    let loaded = load().map_err(|cause| {
+        HookRefusal::because(format!("failed to load the BPF program that inspects threads: {cause}"))
+    })?;
+    Ok(PROGRAM.get_or_init(|| loaded))
+}
+
+fn load() -> io::Result<OwnedFd> {
+    let unsupported = || io::Error::other("it needs Linux 6.1 or newer, with BTF");
+    let types = BtfTypes::of_kernel().ok_or_else(unsupported)?;
+
+    // Before Linux 6.1, the task iterator cannot be restricted to one process.
+    types.offset("bpf_iter_seq_task_common", "pid").ok_or_else(unsupported)?;
+    let (program, function) = program(types).zip(types.function("bpf_iter_task")).ok_or_else(unsupported)?;
+    bpf::load(&program, function)
 }
 
 /// Refuses to dump a frozen container that has a thread in 32-bit mode or with a pending stop signal.
 pub(crate) fn check(freezer: &Freezer) -> Result<(), HookRefusal> {
-    let Some(program) = prepare() else { return Ok(()) };
+    let program = prepare()?;
     for pid in freezer.pids().map_err(|error| refusal(&error))? {
         if let Some(what) = find(program, pid).map_err(|error| refusal(&error))? {
             // An exited thread has no registers left, so it only appears to be in 32-bit mode.

@@ -92,7 +92,7 @@ impl LocalVolume {
     /// If the volume was a replica until now, completes or rolls back a replicated snapshot that was
     /// interrupted while being applied to it.
     pub(crate) fn finish_replication(&self) -> Result<()> {
-        if self.image().exists() && !self.is_mounted() {
+        if self.image().try_exists()? && !self.is_mounted() {
             volume::recover_replica(&self.dir)?;
         }
         Ok(())
@@ -365,7 +365,7 @@ fn grow_unmounted(local: &LocalVolume, size_bytes: u64, minor: u32) -> Result<()
 /// cluster state.
 pub(crate) fn sweep_imports(machine: &Machine) -> Result<()> {
     for (name, dir) in entries(&machine.config.data_dir.join("volumes"))? {
-        if name.parse().is_ok_and(|dir: VolumeDir| dir.is_imported()) && !dir.join("image").exists() {
+        if name.parse().is_ok_and(|dir: VolumeDir| dir.is_imported()) && !dir.join("image").try_exists()? {
             tracing::info!(volume = name, "removing interrupted volume import");
             remove_tree(&dir)?;
         }
@@ -382,7 +382,7 @@ pub(crate) fn close_volumes(
 ) -> Result<()> {
     for local in volumes(machine, id)?.into_values() {
         local.unmount(machine)?;
-        if !local.exists() && !local.dir_name().as_ref().is_some_and(&is_kept) {
+        if !local.image().try_exists()? && !local.dir_name().as_ref().is_some_and(&is_kept) {
             local.remove()?;
         }
         LoopDevice::remove_unused();

@@ -57,7 +57,11 @@ impl VolumeSender {
         let assignment = node.assignment();
 
         let mut all = Vec::new();
-        for (name, local) in volumes(machine, transfer.id)?.into_iter().filter(|(_, local)| local.exists()) {
+        for (name, local) in volumes(machine, transfer.id)? {
+            if !local.image().try_exists()? {
+                continue;
+            }
+
             let source = match local.dir_name().and_then(|dir| assignment.volumes.get(&dir)) {
                 Some(VolumeAction::Send { replica_dir, .. }) if assignment.migrates_into(replica_dir) => {
                     local.replica_sender(machine, node, transfer.cancel)

@@ -113,7 +113,7 @@ impl RaftLog {
         let lock = lock(directory)?;
         check_quarantine(directory)?;
         let path = directory.join("raft.log");
-        let (wal, contents) = if path.exists() {
+        let (wal, contents) = if path.try_exists().map_err(|cause| io_error("stat", &path, cause))? {
             let OpenedWal { wal, payloads, torn } = Wal::open(&path)?;
             if torn {
                 tracing::warn!(path = %path.display(), "truncated a torn write at the end of the Raft log");

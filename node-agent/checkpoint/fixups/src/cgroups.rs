@@ -81,7 +81,9 @@ pub fn unsupported(freezer: &Freezer) -> io::Result<Option<PathBuf>> {
     let all = cgroup::processes(freezer.dir())?;
     let mut files =
         all.iter().skip(1).flat_map(|(dir, _)| FIXED.map(|(name, value)| (dir.join(name), value)));
-    let found = files.find(|(file, value)| fs::read_to_string(file).is_ok_and(|text| text.trim() != *value));
+    let found = files.find(|(file, value)| {
+        fs::read_to_string(file).map_or_else(|cause| !cgroup::is_gone(&cause), |text| text.trim() != *value)
+    });
     // The kernel reports a cgroup as frozen once its children are, whatever its own processes are doing.
     let has_both = |pair: &&[(PathBuf, Vec<i32>)]| !pair[0].1.is_empty() && pair[1].0.starts_with(&pair[0].0);
     let inner = || Some(all.windows(2).find(has_both)?[0].0.join("cgroup.procs"));

@@ -209,11 +209,18 @@ fn gather(init: i32, freezer: &Freezer, sockets: SocketAccess<'_>) -> Result<Con
     let pids = freezer.pids()?;
     let mut budget = facts::MemoryBudget::default();
     let first = facts::process(init, sockets, &mut budget).map_err(failed)?;
-    // Skip processes that have exited since they were listed.
-    let process = |pid: &i32| {
-        if *pid == init { Some(first.clone()) } else { facts::process(*pid, sockets, &mut budget).ok() }
-    };
-    let processes = pids.iter().filter_map(process).collect();
+
+    let mut processes = Vec::new();
+    for &pid in &pids {
+        let found = if pid == init { Ok(first.clone()) } else { facts::process(pid, sockets, &mut budget) };
+        // A process that is in the middle of an exec fails only once.
+        match found.or_else(|_| facts::process(pid, sockets, &mut budget)) {
+            Ok(process) => processes.push(process),
+            // The process has exited since it was listed.
+            Err(_) if std::fs::metadata(format!("/proc/{pid}/exe")).is_err() => {}
+            Err(cause) => return Err(failed(cause)),
+        }
+    }
     budget.check().map_err(failed)?;
     Ok(ContainerFacts {
         processes,

@@ -53,7 +53,9 @@ fn tracers(pid: i32) -> Vec<i32> {
 }
 
 fn tracer(status: &Path) -> Option<i32> {
-    let text = fs::read_to_string(status).ok()?;
+    // A thread's name need not be UTF-8.
+    let bytes = fs::read(status).ok()?;
+    let text = String::from_utf8_lossy(&bytes);
     let line = text.lines().find_map(|line| line.strip_prefix("TracerPid:"))?;
     line.trim().parse().ok().filter(|tracer| *tracer != 0)
 }

@@ -1,15 +1,17 @@
 //! Additional pre-migration (preflight) checks for tasks with several containers.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::PathBuf;
+use std::{fs, io};
 
 use super::report::{Blocker, PreflightReport};
 use super::{PreflightError, diag};
 use checkpoint_process::bounded;
 use checkpoint_process::freezer::{Freezer, FreezerError};
 use checkpoint_process::maps::{MapsLine, map_files_path};
+use dray_linux::error::OsContext;
+use dray_linux::process::is_gone;
 
 impl PreflightReport {
     /// Merges one container's preflight report into the report for its whole task.
@@ -38,9 +40,11 @@ pub fn find_shared_open_file<'a>(
 ) -> Result<Option<Blocker>, FreezerError> {
     let mut openers = BTreeMap::new();
     for (number, freezer) in containers.enumerate() {
-        for (inode, path) in freezer.pids()?.into_iter().flat_map(copied_by_criu) {
-            if *openers.entry(inode).or_insert(number) != number {
-                return Ok(Some(Blocker::OpenTwice { path }));
+        for pid in freezer.pids()? {
+            for (inode, path) in copied_by_criu(pid).context("read a process's mappings")? {
+                if *openers.entry(inode).or_insert(number) != number {
+                    return Ok(Some(Blocker::OpenTwice { path }));
+                }
             }
         }
     }
@@ -76,17 +80,20 @@ fn descriptors(pid: i32) -> impl Iterator<Item = fs::DirEntry> {
 
 /// Returns the device, inode and path of each file that a migration recreates for one container: pipes, and open
 /// or mapped files without a name. System V segments belong to the whole task.
-fn copied_by_criu(pid: i32) -> impl Iterator<Item = ((u64, u64), PathBuf)> {
-    let maps = bounded::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
+fn copied_by_criu(pid: i32) -> io::Result<impl Iterator<Item = ((u64, u64), PathBuf)>> {
+    let maps = match bounded::read_to_string(format!("/proc/{pid}/maps")) {
+        Err(cause) if is_gone(&cause) => String::new(),
+        read => read?,
+    };
     let is_unnamed = |name: &str| name.ends_with(" (deleted)") && !name.starts_with("/SYSV");
     let unnamed = maps.lines().filter_map(MapsLine::parse).filter(|line| is_unnamed(line.name));
     let mapped: Vec<PathBuf> = unnamed.map(|line| map_files_path(pid, line.span)).collect();
-    descriptors(pid).map(|fd| fd.path()).chain(mapped).filter_map(|path| {
+    Ok(descriptors(pid).map(|fd| fd.path()).chain(mapped).filter_map(|path| {
         let is_copied =
             |file: &fs::Metadata| file.file_type().is_fifo() || (file.is_file() && file.nlink() == 0);
         let file = fs::metadata(&path).ok().filter(is_copied)?;
         Some(((file.dev(), file.ino()), fs::read_link(&path).ok()?))
-    })
+    }))
 }
 
 #[cfg(test)]
@@ -100,7 +107,7 @@ mod tests {
     fn memfd_that_is_only_mapped_cannot_be_shared_either() {
         let _mapped =
             MappedFile::new(memfd_create("only-mapped", MemfdFlags::CLOEXEC).unwrap().as_fd(), 1).unwrap();
-        let mut copied = copied_by_criu(std::process::id().cast_signed());
+        let mut copied = copied_by_criu(std::process::id().cast_signed()).unwrap();
         assert!(copied.any(|(_, path)| path.as_os_str() == "/memfd:only-mapped (deleted)"));
     }
 
@@ -111,6 +118,8 @@ mod tests {
         let _mapped = MappedFile::new(file.as_fd(), 1).unwrap();
         drop(file);
 
-        assert!(copied_by_criu(std::process::id().cast_signed()).any(|((_, found), _)| found == inode));
+        assert!(
+            copied_by_criu(std::process::id().cast_signed()).unwrap().any(|((_, found), _)| found == inode)
+        );
     }
 }

@@ -51,8 +51,13 @@ pub fn is_overwritten(vma: &Vma, path: &Path, spec: &DumpSpec, upper_dir: &Path)
     if spec.mounts.iter().any(|mount| path.starts_with(mount)) {
         return Ok(false);
     }
-    let Ok(upper) = upper_dir.join(path.strip_prefix("/").unwrap_or(path)).symlink_metadata() else {
-        return Ok(false);
+    let upper = match upper_dir.join(path.strip_prefix("/").unwrap_or(path)).symlink_metadata() {
+        Err(cause) if matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            return Ok(false);
+        }
+        // With " (deleted)" appended, a name can be longer than that of any file.
+        Err(_) if path.file_name().is_some_and(|name| name.len() > 255) => return Ok(false),
+        found => found?,
     };
 
     maps_other_version(vma, &upper)

@@ -108,9 +108,12 @@ fn memory_stays_borrowed(thread: KernelThread) -> io::Result<bool> {
 
 fn has_direct_file(pid: i32) -> bool {
     // Sockets, pipes and the like involve no DMA into process memory.
-    let files = descriptors(pid, Path::is_absolute).unwrap_or_default();
-    let info = |fd| fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")).unwrap_or_default();
-    files.into_iter().any(|fd| is_direct(&info(fd)))
+    // What can't be read may be one.
+    let Ok(files) = descriptors(pid, Path::is_absolute) else { return true };
+    files.into_iter().any(|fd| match fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")) {
+        Ok(info) => is_direct(&info),
+        Err(cause) => !is_process_gone(&cause),
+    })
 }
 
 /// Whether the fdinfo text shows a file opened for reading with `O_DIRECT` (proc_pid_fdinfo(5)). Write-only
