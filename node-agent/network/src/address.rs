@@ -6,6 +6,10 @@
 use std::fmt;
 use std::net::Ipv4Addr;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ring::digest::{SHA256, digest};
+
 /// First two bytes of every Dray MAC address: locally administered and unicast.
 const MAC_PREFIX: [u8; 2] = [0x02, 0xd7];
 
@@ -42,17 +46,10 @@ impl fmt::Display for Mac {
 }
 
 /// Returns the interface name of the host end of a task instance's veth pair: at most 15 bytes, and stable
-/// across restarts.
+/// across restarts. Users choose the names of tasks, so it has 78 bits of a cryptographic hash.
 pub fn host_end_name(instance: &str) -> String {
-    let hash = stable_hash(instance.as_bytes());
-    format!("{HOST_END_PREFIX}{:013x}", hash >> 12)
-}
-
-/// 64-bit FNV-1a. Unlike the standard library's hasher, its output never changes between releases.
-fn stable_hash(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, &byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
-    })
+    let hash = URL_SAFE_NO_PAD.encode(digest(&SHA256, instance.as_bytes()));
+    format!("{HOST_END_PREFIX}{hash:.13}")
 }
 
 #[cfg(test)]
@@ -69,8 +66,10 @@ mod tests {
 
     #[test]
     fn host_end_names_are_short_stable_and_unique() {
-        assert_eq!(host_end_name("redis-0@3"), "dv8bb31de5f6b45");
+        assert_eq!(host_end_name("redis-0@3"), "dvHQ6mD2kmXNSGE");
         assert_eq!(host_end_name(&"long".repeat(60)).len(), 15);
         assert_ne!(host_end_name("redis-0@3"), host_end_name("redis-0@4"));
+        // These collide in FNV-1a.
+        assert_ne!(host_end_name("gghgjhccjkdin-0.shop@10"), host_end_name("nijioifadmdbo-0.team@10"));
     }
 }
