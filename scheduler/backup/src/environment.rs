@@ -2,6 +2,7 @@
 //! on the scheduler's machine, or to use that machine's cloud credentials.
 
 use crate::error::BackupError;
+use percent_encoding::percent_decode_str;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -63,7 +64,26 @@ pub(crate) fn check_directory(location: &str, dirs: &[PathBuf]) -> Result<(), Ba
 pub(crate) fn redact(text: &str, secret: &Environment) -> String {
     let mut values: Vec<&String> = secret.values().filter(|value| value.len() > 3).collect();
     values.sort_by_key(|value| std::cmp::Reverse(value.len()));
-    values.into_iter().fold(text.to_owned(), |text, value| text.replace(value, "***"))
+    let hide_values = |text: String| values.iter().fold(text, |text, value| text.replace(*value, "***"));
+
+    // Clients reorder and encode what they put into URLs.
+    let text = hide_values(text.into());
+    let text: String = text.split_inclusive(is_url_end).map(redact_url).collect();
+    hide_values(percent_decode_str(&text).decode_utf8_lossy().into())
+}
+
+fn is_url_end(character: char) -> bool {
+    character.is_whitespace() || character == '"'
+}
+
+/// Removes the user information and the query from a word that contains a URL.
+fn redact_url(word: &str) -> String {
+    let (url, end) = word.split_at(word.trim_end_matches(is_url_end).len());
+    let Some((scheme, rest)) = url.split_once("://") else { return word.into() };
+
+    let (rest, query) = rest.split_once('?').map_or((rest, ""), |(rest, _)| (rest, "?***"));
+    let (user, rest) = rest.rsplit_once('@').map_or(("", rest), |(_, rest)| ("***@", rest));
+    format!("{scheme}://{user}{rest}{query}{end}")
 }
 
 #[cfg(test)]
@@ -88,6 +108,24 @@ mod tests {
         }
         let fine = environment("/b/a", &["RESTIC_PASSWORD"]).unwrap();
         assert_eq!(redact("bad key hunter2.", &fine), "bad key ***.");
+    }
+
+    #[test]
+    fn reordered_and_encoded_values_are_redacted() {
+        let secret =
+            [("AZURE_ACCOUNT_SAS", "sv=2020&sig=CANARY%2Fsas&se=2030"), ("OS_PASSWORD", "CANARY/a b")];
+        let secret = secret.map(|(key, value)| (key.into(), value.into())).into();
+
+        for (text, redacted) in [
+            (
+                r#"Head "https://a/config?se=2030&sig=CANARY%2Fsas&sv=2020": EOF"#,
+                r#"Head "https://a/config?***": EOF"#,
+            ),
+            ("at rest:http://me:CANARY%2fa+b@host/repo now", "at rest:http://***@host/repo now"),
+            ("bad key CANARY%2Fa%20b, 100% sure?", "bad key ***, 100% sure?"),
+        ] {
+            assert_eq!(redact(text, &secret), redacted);
+        }
     }
 
     #[test]
