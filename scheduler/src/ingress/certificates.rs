@@ -18,8 +18,8 @@ pub(super) fn bundle(chain: &[u8], key: &[u8]) -> Option<Vec<u8>> {
     Some(pem::encode_many(&blocks).into_bytes())
 }
 
-/// Returns the names for which Caddy would present the first certificate of a PEM file. `None` if one has a wildcard
-/// that no client accepts, but that Caddy would match.
+/// Returns the names for which Caddy would present the first certificate of a PEM file. `None` if one can't be
+/// decoded, or has a wildcard that no client accepts, but that Caddy would match.
 pub(super) fn names(pem: &[u8]) -> Option<Vec<String>> {
     let (_, pem) = parse_x509_pem(pem).ok().filter(|(_, pem)| pem.label == "CERTIFICATE")?;
     let certificate = pem.parse_x509().ok()?;
@@ -29,7 +29,9 @@ pub(super) fn names(pem: &[u8]) -> Option<Vec<String>> {
         GeneralName::DNSName(name) | GeneralName::RFC822Name(name) | GeneralName::URI(name) => Some(*name),
         _ => None,
     });
-    let common = certificate.subject().iter_common_name().filter_map(|name| name.as_str().ok());
+    // Caddy decodes more string types than this parser does.
+    let common: Vec<_> =
+        certificate.subject().iter_common_name().map(|name| name.as_str().ok()).collect::<Option<_>>()?;
     let mut names: Vec<_> = alternatives.chain(common).map(str::to_lowercase).collect();
     names.dedup();
     names.iter().all(|name| !name.strip_prefix("*.").unwrap_or(name).contains('*')).then_some(names)
@@ -67,6 +69,30 @@ pub(super) fn orders(log: &str) -> BTreeMap<String, Option<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn common_name_of_any_string_type_is_found_or_refused() {
+        use rcgen::{CertificateParams, DnType, DnValue, KeyPair};
+
+        let host = "shop.test";
+        for common_name in [
+            DnValue::Utf8String(host.into()),
+            DnValue::PrintableString(host.try_into().unwrap()),
+            DnValue::Ia5String(host.try_into().unwrap()),
+            DnValue::TeletexString(host.try_into().unwrap()),
+            DnValue::BmpString(host.try_into().unwrap()),
+            DnValue::UniversalString(host.try_into().unwrap()),
+        ] {
+            let mut params = CertificateParams::new(["team.test".into()]).unwrap();
+            params.distinguished_name.push(DnType::CommonName, common_name.clone());
+            let pem = params.self_signed(&KeyPair::generate().unwrap()).unwrap().pem();
+
+            assert!(
+                names(pem.as_bytes()).is_none_or(|names| names == ["team.test", host]),
+                "{common_name:?}"
+            );
+        }
+    }
 
     #[test]
     fn the_latest_order_of_each_host_counts() {
