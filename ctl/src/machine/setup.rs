@@ -2,7 +2,7 @@
 //!
 //! A configuration file is written last, so a machine that has one has all that belongs to it.
 
-use super::settings::{Settings, advertised};
+use super::settings::{Settings, advertised, encrypt_if_public};
 use super::{CLUSTER_ID_FILE, Machine};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use dray_client::Client;
@@ -43,6 +43,8 @@ pub(crate) struct Setup<'a> {
     settings: &'a Settings,
     pub(crate) name: NodeName,
     address: Ipv4Addr,
+    /// Whether this machine becomes the first node of its cluster.
+    is_first: bool,
     _lock: File,
 }
 
@@ -79,7 +81,8 @@ impl<'a> Setup<'a> {
         lock.try_lock().map_err(|_| {
             anyhow!("another clusterctl is setting up this machine; try again in three minutes")
         })?;
-        Ok(Setup { machine, settings, name, address, _lock: lock })
+        let is_first = scheduler.is_none() && machine.node.is_none();
+        Ok(Setup { machine, settings, name, address, is_first, _lock: lock })
     }
 
     /// Validates the configuration that this machine would get as a node, before the cluster hears of it.
@@ -180,7 +183,13 @@ impl<'a> Setup<'a> {
     }
 
     fn node_config(&self, schedulers: &[String]) -> Result<Table> {
-        self.settings.node(self.machine.node.as_ref(), (&self.name, self.address), schedulers)
+        let mut config =
+            self.settings.node(self.machine.node.as_ref(), (&self.name, self.address), schedulers)?;
+        // The other nodes inherit this.
+        if self.is_first {
+            encrypt_if_public(&mut config);
+        }
+        Ok(config)
     }
 
     async fn call(

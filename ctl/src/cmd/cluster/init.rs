@@ -45,6 +45,8 @@ Examples:
   # Create a cluster on this machine
   sudo clusterctl cluster init
 
+On a public address, the tasks' traffic is encrypted unless you set encryption=none.
+
 Repeating the command does no harm. Over ssh, it also renews the context's token, which lasts a year.";
 
 #[derive(Debug, clap::Args)]
