@@ -14,6 +14,7 @@ mod hooks;
 mod http;
 mod ingress;
 mod locks;
+mod permits;
 mod record;
 #[cfg(test)]
 mod tests;
@@ -40,10 +41,11 @@ use dray_model::assignment::TaskAssignment;
 use dray_model::health::{Probe, ProbeCheck};
 use dray_model::ids::InstanceId;
 use futures::future::try_join_all;
+use permits::FairPermits;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -63,12 +65,12 @@ pub(crate) struct Prober {
     machine: Machine,
     node: NodeHandle,
     locks: ProbeLocks,
-    permits: Arc<Semaphore>,
+    permits: Arc<FairPermits>,
 }
 
 impl Prober {
     pub(crate) fn new(machine: &Machine, node: &NodeHandle, locks: &ProbeLocks) -> Prober {
-        let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES));
+        let permits = Arc::new(FairPermits::new(MAX_CONCURRENT_PROBES));
         Prober { machine: machine.clone(), node: node.clone(), locks: locks.clone(), permits }
     }
 }
@@ -264,7 +266,7 @@ async fn probe_once(
     probe: &Probe,
 ) -> Option<Result<(), ProbeFailure>> {
     let guard = prober.locks.lock(&id.instance).await;
-    let permit = prober.permits.acquire().await.ok()?;
+    let permit = prober.permits.acquire(task.task.namespace()).await?;
     if check::is_frozen(&prober.machine, id) {
         return None;
     }

@@ -3,7 +3,7 @@
 use super::check::failure;
 use super::locks::ProbeGuard;
 use crate::instance::{InstanceContainer, live};
-use crate::machine::{Machine, blocking};
+use crate::machine::Machine;
 use agent_core::health::ProbeFailure;
 use anyhow::{Result, anyhow};
 use container_runtime::{Exec, ExecExit, ExecRequest, ExecStdio};
@@ -12,6 +12,7 @@ use rustix::net::{Shutdown, shutdown};
 use std::fs::File;
 use std::io::Read;
 use std::os::fd::{AsFd, OwnedFd};
+use tokio::sync::oneshot;
 
 /// Maximum number of bytes kept from an exec probe's output.
 const MAX_OUTPUT_BYTES: usize = 200;
@@ -36,12 +37,18 @@ pub(super) async fn run(
     });
     let not_run = |error| failure(format!("failed to run {}: {error:#}", display_name(command)));
     let (exec, _line, guard) = begun.await.map_err(not_run)?;
-    let ended = blocking(move || {
+
+    // A command may hang for its whole timeout, so it must not take one of the threads that all tasks share.
+    let (sender, ended) = oneshot::channel();
+    let waiting = std::thread::Builder::new().name("probe".into()).spawn(move || {
         let ended = wait_with_output(exec);
         drop(guard);
-        ended
+        // The probe may have timed out.
+        let _ = sender.send(ended);
     });
-    let (exit, output) = ended.await.map_err(not_run)?;
+    waiting.map_err(|error| not_run(error.into()))?;
+
+    let (exit, output) = ended.await.unwrap_or_else(|panicked| Err(panicked.into())).map_err(not_run)?;
     match exit.code {
         0 => Ok(()),
         code => Err(ProbeFailure {
