@@ -18,6 +18,7 @@ use container_runtime::CgroupVersion;
 use dray_model::assignment::TaskAssignment;
 use dray_model::catalog;
 use dray_model::ids::{InstanceId, TaskId};
+use dray_model::peer::Peer;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -91,7 +92,9 @@ impl PolicyEnforcer {
     /// Waits until the firewall rules cover a task instance. If the firewall is unavailable, fails for tasks
     /// that have a network policy.
     pub(crate) async fn wait_for_firewall(&self, id: &InstanceId, task: &TaskAssignment) -> Result<()> {
-        if !task.network.host_aliases.is_empty() {
+        let neighbors = Peer::Namespace(id.task.namespace().into());
+        let is_isolated = task.network.allow_from.as_ref().is_some_and(|peers| peers.contains(&neighbors));
+        if is_isolated || !task.network.host_aliases.is_empty() {
             self.wait_for_catalog(&id.task).await;
         }
         let mut guarded = self.firewall.subscribe();
@@ -110,7 +113,7 @@ impl PolicyEnforcer {
     }
 
     /// Waits for a new task to appear in the catalog of tasks that every node receives. A task with
-    /// `hostAliases` may connect to other workloads right at startup, so this node must know their names, and
+    /// `hostAliases`, or in an isolated namespace, may connect to other workloads right at startup, so this node must know their names, and
     /// the firewalls of their nodes must admit the task.
     async fn wait_for_catalog(&self, task: &TaskId) {
         let has_task = |service: &catalog::Service| service.tasks.contains_key(&task.slot);
@@ -142,20 +145,27 @@ impl PolicyEnforcer {
             {
                 tracing::error!("failed to update service IPs: {:#}", anyhow!(error));
             }
-            let wanted = rules::rules(&assigned, &catalog, machine.config.open_nodes);
+            let host = rules::HostPolicy {
+                allow_node_access: machine.config.open_nodes,
+                allow_metadata: machine.config.open_metadata,
+                reserved_ports: machine.reserved_ports(&assigned.schedulers),
+            };
+            let wanted = rules::rules(&assigned, &catalog, &host);
             applied.migrated.extend(rules::migrated_away(&assigned));
             if applied.is_reload_due(&wanted, Instant::now()) {
                 applied.rules = self.apply_firewall(&machine, applied.rules.take(), wanted).await;
             }
             self.deregistration.record_applied(&catalog);
             if applied.nodes.as_ref() != Some(&catalog.nodes) {
-                sync_encryption(&machine, &catalog).await;
+                match sync_encryption(&machine, &catalog).await {
+                    Ok(()) => applied.nodes = Some(catalog.nodes.clone()),
+                    Err(error) => tracing::error!("failed to configure WireGuard peers: {error:#}"),
+                }
                 if let Some(mtu) = rules::mtu(&catalog)
                     && let Err(error) = connections::set_mtu(&machine, assigned, mtu).await
                 {
                     tracing::error!("failed to set the containers' MTU to {mtu}: {error:#}");
                 }
-                applied.nodes = Some(catalog.nodes.clone());
             }
             tokio::select! {
                 // Both watch arms are cancel-safe: the channel stays marked as changed.
@@ -211,7 +221,7 @@ async fn repair_host(machine: &Machine, applied: &mut AppliedState) -> Result<()
 
 /// Updates the WireGuard peers if this node uses encryption, and logs nodes that are unreachable because
 /// their `encryption` setting differs.
-async fn sync_encryption(machine: &Machine, catalog: &catalog::Catalog) {
+async fn sync_encryption(machine: &Machine, catalog: &catalog::Catalog) -> Result<()> {
     let (own, encrypts) = (machine.config.underlay_ip, machine.config.encryption == Encryption::Wireguard);
     let keys = rules::keys(catalog, own);
     let others = catalog.nodes.keys().filter(|underlay| **underlay != own);
@@ -223,10 +233,9 @@ async fn sync_encryption(machine: &Machine, catalog: &catalog::Catalog) {
     }
     if encrypts {
         let set = move |machine: &Machine| Ok(machine.network()?.set_wireguard_peers(&keys)?);
-        if let Err(error) = machine.blocking(set).await {
-            tracing::error!("failed to configure WireGuard peers: {error:#}");
-        }
+        machine.blocking(set).await?;
     }
+    Ok(())
 }
 
 /// Attaches the BPF programs that translate service IPs to task IPs, seeded from the persisted workload

@@ -295,7 +295,9 @@ impl PeerService for AgentService {
         request: Request<ListeningPortsRequest>,
     ) -> RpcResult<ListeningPortsResponse> {
         require_scheduler(&request)?;
-        self.machine.blocking(Machine::listening_ports).await.map(Response::new).map_err(rpc::internal)
+        let assignment = self.node.assignment();
+        let ports = self.machine.blocking(move |machine| machine.listening_ports(&assignment.schedulers));
+        ports.await.map(Response::new).map_err(rpc::internal)
     }
 
     async fn inspect_ingress(

@@ -66,6 +66,8 @@ pub struct FirewallRules {
     pub schedulers: BTreeSet<SocketAddr>,
     /// Whether tasks may connect to the schedulers, and to services that run on the nodes.
     pub allow_node_access: bool,
+    /// Whether tasks may connect to link-local addresses and the clouds' metadata services.
+    pub allow_metadata: bool,
     /// Ports of this node that are forwarded to tasks.
     pub published: BTreeMap<(Transport, u16), PublishedPort>,
     /// The floating IPs of all tasks in the cluster. Every node forwards them.

@@ -98,6 +98,12 @@ pub(crate) struct Config {
     /// Whether this node's tasks may connect to non-Dray services on the cluster's nodes, such as a database.
     #[serde(default)]
     pub(crate) open_nodes: bool,
+    /// Whether this node's tasks may connect to link-local addresses, and so to a cloud's metadata service.
+    #[serde(default)]
+    pub(crate) open_metadata: bool,
+    /// TCP ports that are never forwarded to a task, besides Dray's own.
+    #[serde(default = "default_reserved_ports")]
+    pub(crate) reserved_ports: Vec<u16>,
     /// A program that is told when a floating IP comes to this node or leaves it.
     #[serde(default)]
     pub(crate) floating_ip_hook: Option<PathBuf>,
@@ -214,6 +220,11 @@ fn default_run_dir() -> PathBuf {
 
 fn default_tls() -> CertificateFiles {
     CertificateFiles::in_dir(installed::AGENT_CERTIFICATE_DIR.as_ref())
+}
+
+fn default_reserved_ports() -> Vec<u16> {
+    const SSH: u16 = 22;
+    vec![SSH]
 }
 
 fn default_boot_id_file() -> PathBuf {

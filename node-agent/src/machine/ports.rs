@@ -2,6 +2,7 @@
 
 use super::Machine;
 use anyhow::Result;
+use container_network::Transport;
 use container_network::encryption::WIREGUARD_PORT;
 use dray_proto::internal::ListeningPortsResponse;
 use procfs::{ProcError, ProcResult, net};
@@ -12,18 +13,43 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 const FIRST_EPHEMERAL_PORT: u16 = 32768;
 
 impl Machine {
-    /// The host's TCP and UDP ports that currently have a listener.
-    pub(crate) fn listening_ports(&self) -> Result<ListeningPortsResponse> {
+    /// The ports that are never forwarded to a task, also while their listener restarts.
+    pub(crate) fn reserved_ports(&self, schedulers: &BTreeSet<SocketAddr>) -> BTreeSet<(Transport, u16)> {
+        let config = &self.config;
+        let is_local = |ip: IpAddr| {
+            ip == config.listen.ip() || self.about.capabilities.addresses.iter().any(|own| own.addr() == ip)
+        };
+        let daemons = schedulers.iter().chain([&config.listen]).filter(|address| is_local(address.ip()));
+        let tcp = daemons.map(SocketAddr::port).chain(config.reserved_ports.iter().copied());
+
+        let wireguard = (config.encryption == super::Encryption::Wireguard).then_some(WIREGUARD_PORT);
+        let udp = [config.vxlan.port].into_iter().chain(wireguard);
+
+        tcp.map(|port| (Transport::Tcp, port)).chain(udp.map(|port| (Transport::Udp, port))).collect()
+    }
+
+    /// The host's TCP and UDP ports that are reserved, or currently have a listener.
+    pub(crate) fn listening_ports(
+        &self,
+        schedulers: &BTreeSet<SocketAddr>,
+    ) -> Result<ListeningPortsResponse> {
         let resolver = self.network().ok().map(|network| network.spec().resolver);
         let tcp = both_families(net::tcp(), net::tcp6())?.map(|one| (one.local_address, one.remote_address));
         let udp = both_families(net::udp(), net::udp6())?.map(|one| (one.local_address, one.remote_address));
         // Skip ephemeral ports: a UDP client briefly holds one, and is indistinguishable from a listener.
         let udp = listening(udp, resolver).into_iter().filter(|port| *port < FIRST_EPHEMERAL_PORT);
-        let wireguard = (self.config.encryption == super::Encryption::Wireguard).then_some(WIREGUARD_PORT);
-        Ok(ListeningPortsResponse {
+        let mut ports = ListeningPortsResponse {
             tcp: listening(tcp, resolver).into_iter().map(u32::from).collect(),
-            udp: udp.chain([self.config.vxlan.port]).chain(wireguard).map(u32::from).collect(),
-        })
+            udp: udp.map(u32::from).collect(),
+        };
+
+        for (transport, port) in self.reserved_ports(schedulers) {
+            match transport {
+                Transport::Tcp => ports.tcp.push(port.into()),
+                Transport::Udp => ports.udp.push(port.into()),
+            }
+        }
+        Ok(ports)
     }
 }
 

@@ -7,8 +7,18 @@ use dray_model::catalog::{self, Catalog};
 use dray_model::migration::Side;
 use dray_model::peer::Peer;
 use dray_model::spec::{Egress, Port, Protocol, SessionAffinity};
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
+
+/// What the node's admin has decided.
+#[derive(Default)]
+pub(super) struct HostPolicy {
+    pub(super) allow_node_access: bool,
+    pub(super) allow_metadata: bool,
+    /// Ports that aren't published, whatever the catalog says.
+    pub(super) reserved_ports: BTreeSet<(Transport, u16)>,
+}
 
 /// Maps each service IP to its ready backend tasks.
 pub(super) fn services(catalog: &Catalog) -> BTreeMap<Ipv4Addr, Service> {
@@ -42,28 +52,32 @@ fn is_key(text: &str) -> bool {
 }
 
 /// Computes the node's firewall rules.
-pub(super) fn rules(assignment: &Assignment, catalog: &Catalog, allow_node_access: bool) -> FirewallRules {
+pub(super) fn rules(assignment: &Assignment, catalog: &Catalog, host: &HostPolicy) -> FirewallRules {
     let tasks: Vec<&TaskAssignment> = assignment.owned_and_incoming().collect();
-    let closed = tasks.iter().filter_map(|task| Some((task.ip, allowed_sources(task, catalog)?)));
     let sealed = tasks.iter().filter(|task| task.network.egress == Egress::None).map(|task| task.ip);
     // Treat migrating tasks as remote, so that a new connection works on whichever node the task ends up.
     let moving: BTreeSet<Ipv4Addr> =
         assignment.migrations.values().map(|migration| migration.task.ip).collect();
     let local_tasks: BTreeSet<Ipv4Addr> =
         assignment.tasks.values().map(|task| task.ip).filter(|ip| !moving.contains(ip)).collect();
-    let published: BTreeMap<_, _> =
-        catalog.services.values().flat_map(|service| published(service, &local_tasks)).collect();
+    let published: BTreeMap<_, _> = catalog
+        .services
+        .values()
+        .flat_map(|service| published(service, &local_tasks))
+        .filter(|(port, _)| !host.reserved_ports.contains(port))
+        .collect();
     // Only the backends of published ports have external clients. Without the others, fewer changes reload the firewall.
     let backends: BTreeSet<Ipv4Addr> = published.values().flat_map(|port| &port.ready).copied().collect();
     FirewallRules {
         published,
         local_tasks: &local_tasks & &backends,
         instances: tasks.iter().map(|task| (task.instance().to_string(), task.ip)).collect(),
-        ingress_restricted: closed.collect(),
+        ingress_restricted: ingress_restricted(&tasks, catalog),
         egress_denied: sealed.collect(),
         nodes: catalog.nodes.iter().map(|(underlay, node)| (*underlay, node.ip)).collect(),
         schedulers: assignment.schedulers.clone(),
-        allow_node_access,
+        allow_node_access: host.allow_node_access,
+        allow_metadata: host.allow_metadata,
         floating: floating(&tasks, catalog),
     }
 }
@@ -108,28 +122,53 @@ fn transport(port: &Port) -> Transport {
     }
 }
 
-/// The source addresses allowed to connect to a task, or `None` if unrestricted. Traffic from a published
-/// port has a node's source address, unless the task runs on the node that was dialed.
-fn allowed_sources(task: &TaskAssignment, catalog: &Catalog) -> Option<BTreeSet<Ipv4Addr>> {
-    let peers = task.network.allow_from.as_ref()?;
-    let named = peers.iter().filter_map(|peer| catalog.services.get(&peer.workload(&task.task.workload)?));
-    let namespaces =
-        peers.iter().filter_map(|peer| if let Peer::Namespace(name) = peer { Some(name) } else { None });
-    let within = namespaces.flat_map(|namespace| {
-        catalog
-            .services
-            .iter()
-            .filter(move |(name, _)| name.namespace() == namespace)
-            .map(|(_, service)| service)
-    });
-    let services = named.chain(within);
-    let mut admitted: BTreeSet<Ipv4Addr> =
-        services.flat_map(|s| s.tasks.values()).map(|task| task.ip).collect();
+/// The source addresses allowed to connect to each task that restricts them.
+fn ingress_restricted(
+    tasks: &[&TaskAssignment],
+    catalog: &Catalog,
+) -> BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>> {
+    let mut restricted = BTreeMap::new();
+    let by_namespace = LazyCell::new(|| addresses_by_namespace(catalog));
+
+    for task in tasks {
+        if let Some(peers) = &task.network.allow_from {
+            restricted.insert(task.ip, allowed_sources(task, peers, catalog, &by_namespace));
+        }
+    }
+    restricted
+}
+
+fn addresses_by_namespace(catalog: &Catalog) -> BTreeMap<&str, Vec<Ipv4Addr>> {
+    let mut addresses: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (name, service) in &catalog.services {
+        addresses.entry(name.namespace()).or_default().extend(service.tasks.values().map(|task| task.ip));
+    }
+    addresses
+}
+
+/// Traffic from a published port has a node's source address, unless the task runs on the node that was dialed.
+fn allowed_sources(
+    task: &TaskAssignment,
+    peers: &BTreeSet<Peer>,
+    catalog: &Catalog,
+    by_namespace: &BTreeMap<&str, Vec<Ipv4Addr>>,
+) -> BTreeSet<Ipv4Addr> {
+    let mut admitted = BTreeSet::new();
+    for peer in peers {
+        if let Peer::Namespace(name) = peer {
+            admitted.extend(by_namespace.get(name.as_str()).into_iter().flatten());
+        } else if let Some(service) =
+            peer.workload(&task.task.workload).and_then(|name| catalog.services.get(&name))
+        {
+            admitted.extend(service.tasks.values().map(|task| task.ip));
+        }
+    }
+
     let is_published = task.template.ports().any(|port| port.publish.is_some());
     if is_published || peers.contains(&Peer::Nodes) {
         admitted.extend(catalog.nodes.values().map(|node| node.ip));
     }
-    Some(admitted)
+    admitted
 }
 
 /// The backends of a service's published ports. Local tasks are preferred, because they see the client's real
@@ -153,10 +192,28 @@ fn published(
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
     #[test]
     fn key_must_be_canonical_base64_of_32_bytes() {
-        let is_key = |digits: usize, end: &str| super::is_key(&("b".repeat(digits) + end));
+        let is_key = |digits: usize, end: &str| is_key(&("b".repeat(digits) + end));
         assert!(is_key(42, "A=") && is_key(41, "/8="));
         assert!(!(is_key(42, "B=") || is_key(42, "AA") || is_key(43, "A=") || is_key(41, "\nA=")));
+    }
+
+    #[test]
+    fn reserved_port_is_not_published() {
+        let port = |number| Port {
+            name: String::new(),
+            port: number,
+            protocol: Protocol::Tcp,
+            publish: Some(number),
+        };
+        let service = catalog::Service { ports: vec![port(22), port(8080)], ..Default::default() };
+        let catalog = Catalog { services: [("web".parse().unwrap(), service)].into(), ..Default::default() };
+        let host = HostPolicy { reserved_ports: [(Transport::Tcp, 22)].into(), ..Default::default() };
+
+        let published = rules(&Assignment::default(), &catalog, &host).published;
+        assert_eq!(Vec::from_iter(published.into_keys()), [(Transport::Tcp, 8080)]);
     }
 }

@@ -21,6 +21,10 @@ const DNS_CONNECTIONS_MAX: u32 = 100;
 /// Seed of the hash that maps clients to tasks for session affinity. The value is arbitrary.
 const AFFINITY_HASH_SEED: u32 = 0xd7a9;
 
+/// Where clouds serve a machine's credentials and user data: at link-local addresses (RFC 3927), and in Alibaba Cloud,
+/// Azure and Oracle Cloud at these.
+const METADATA_ADDRESSES: &str = "{ 169.254.0.0/16, 100.100.100.200, 168.63.129.16, 192.0.0.192 }";
+
 /// Rules for IP fragments. Only the first fragment has a transport header to match on. TCP fragments are
 /// dropped, because a split header would hide its flags from the rules.
 const FRAGMENT_RULES: &str = "        meta l4proto tcp ip frag-off & 0x3fff != 0 drop
@@ -358,12 +362,22 @@ fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     let port = node.spec.port;
     let probe = node.spec.overlay.network();
     let others = if node.is_router { "accept" } else { "drop" };
+    let closed_metadata = if rules.allow_metadata {
+        String::new()
+    } else {
+        format!("ip daddr {METADATA_ADDRESSES} jump refused")
+    };
     let [closed_schedulers, closed_nodes] = match rules.allow_node_access {
         true => [""; 2],
         false => ["ip daddr . tcp dport @schedulers reject with tcp reset", "ip daddr @nodes reject"],
     };
     format!(
         r#"
+    chain refused {{
+        meta l4proto tcp reject with tcp reset
+        reject
+    }}
+
     chain forwarded {{
         type filter hook forward priority filter; policy accept;
         iifname != "{BRIDGE}" oifname != "{BRIDGE}" {others}
@@ -379,12 +393,12 @@ fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
         oifname "{BRIDGE}" ip daddr @closed ct status ! dnat reject
         oifname "{BRIDGE}" accept
         ct state established accept
+        {closed_metadata}
         ip saddr . meta l4proto . th sport @floating_ports tcp flags & (syn | ack) != syn ip daddr != @nodes accept
         ip saddr @floating icmp type {{ echo-reply, destination-unreachable }} ip daddr != @nodes accept
         # Limit connections per task, so that one task can't fill the conntrack table.
         ct state new add @counted {{ ip saddr ct count over {CONNECTIONS_MAX} }} drop
-        ip saddr @sealed meta l4proto tcp reject with tcp reset
-        ip saddr @sealed reject
+        ip saddr @sealed jump refused
         {closed_schedulers}
         meta l4proto . th dport @published accept
         {closed_nodes}

@@ -288,6 +288,24 @@ async fn schedulers_are_closed_unless_nodes_are_open() {
 }
 
 #[tokio::test]
+async fn metadata_service_is_closed_unless_allowed() {
+    const METADATA: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
+
+    let (lab, [task, ..]) = setup().await;
+    let ip = |netns: &NetNs, args: String| {
+        assert!(netns.run(|| Command::new("ip").args(args.split(' ')).status()).unwrap().unwrap().success());
+    };
+    ip(&lab.outside, format!("address add {METADATA} dev lo"));
+    ip(lab.nodes[0].namespace(), format!("route add {METADATA} via {OUTSIDE}"));
+    let _listening = lab.outside.run(|| TcpListener::bind((METADATA, 80)).unwrap()).unwrap();
+
+    for (allow_metadata, expected) in [(false, Err(ErrorKind::ConnectionRefused)), (true, Ok(()))] {
+        lab.nodes[0].apply_firewall(&FirewallRules { allow_metadata, ..rules(&lab, &[&task]) }).unwrap();
+        assert_eq!(connects(&task, (METADATA, 80)), expected);
+    }
+}
+
+#[tokio::test]
 async fn foreign_tables_are_kept() {
     let lab = Lab::new(1).await;
     let nft = |args: &str| {
