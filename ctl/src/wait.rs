@@ -12,11 +12,6 @@ use crate::output::Printer;
 use anyhow::Context;
 use dray_client::{CallError, Client, Kind, Selection, Watch, WatchEvent};
 use std::collections::BTreeMap;
-use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
-
-/// How long changes are collected, so that a burst of them prints one line of progress.
-const BATCH_WINDOW: Duration = Duration::from_millis(100);
 
 /// The flags of every command that waits for its result.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
@@ -52,16 +47,6 @@ impl<'a, T: Kind> WatchCache<'a, T> {
         let mut cache = WatchCache { watch, objects: BTreeMap::new(), incoming: Some(BTreeMap::new()) };
         cache.changed().await?;
         Ok(cache)
-    }
-
-    /// Waits for the next change, and for those that closely follow it.
-    async fn changed_in_batch(&mut self) -> Result<(), CallError> {
-        self.changed().await?;
-        let end = Instant::now() + BATCH_WINDOW;
-        while Instant::now() < end {
-            timeout_at(end, self.changed()).await.unwrap_or(Ok(()))?;
-        }
-        Ok(())
     }
 
     /// Waits for the next change. Cancel-safe. While the watch restarts, the previous objects remain visible.

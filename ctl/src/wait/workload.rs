@@ -10,6 +10,11 @@ use dray_client::{Client, Selection};
 use dray_proto::time::WireTime;
 use dray_proto::v1::{Task, TaskPhase, Workload, WorkloadStatus, WorkloadType};
 use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// The least time between two lines of progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state that a workload must reach before `clusterctl` stops waiting for it.
 #[derive(Debug, Clone)]
@@ -123,6 +128,7 @@ async fn watch_goals(client: &Client, goals: &[WaitGoal], out: &mut Printer) -> 
     let mut workloads = WatchCache::<Workload>::open(client, names).await?;
     let mut waiting = Spinner::new(out);
     let mut results: Vec<Option<String>> = vec![None; goals.len()];
+    let mut progress_at = Instant::now();
     loop {
         let mut missing = None;
         for (goal, result) in goals.iter().zip(&mut results).filter(|(_, result)| result.is_none()) {
@@ -133,8 +139,13 @@ async fn watch_goals(client: &Client, goals: &[WaitGoal], out: &mut Printer) -> 
             }
         }
         let Some(missing) = missing else { return Ok(results.into_iter().flatten().collect()) };
-        waiting.set_message(out, missing);
-        workloads.changed_in_batch().await?;
+        if Instant::now() < progress_at {
+            timeout_at(progress_at, workloads.changed()).await.unwrap_or(Ok(()))?;
+        } else {
+            waiting.set_message(out, missing);
+            progress_at = Instant::now() + PROGRESS_INTERVAL;
+            workloads.changed().await?;
+        }
     }
 }
 
