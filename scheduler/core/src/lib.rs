@@ -46,6 +46,7 @@ pub use apply::apply;
 pub use assignment::{assignment, diff_to_send};
 pub use clock::Clock;
 pub use command::{Command, Op};
+pub use migration_group::Lane;
 pub use outcome::{AffectedNodes, BlockedTask, Change, Outcome, Reply, WorkloadChange};
 pub use plan::plan;
 pub use refusal::{PlacementBlocker, Refusal};

@@ -4,9 +4,11 @@
 //! A group counts once against the limit of each of its nodes and each source-target pair of nodes (a
 //! *link*), however many tasks it has. Its members are frozen together, so they can't wait for each other's
 //! turn.
+//!
+//! The limits are fair: a migration doesn't wait for those that it [overtakes](Lane::overtakes).
 
 use crate::refusal::Refusal;
-use crate::state::{DRAIN_REASON_PREFIX, State};
+use crate::state::{DRAIN_REASON_PREFIX, MigrationTrigger, State};
 use dray_model::ids::{GroupId, MigrationId, NodeName, TaskId};
 use dray_model::migration::MigrationParams;
 use dray_model::spec::OnTimeout;
@@ -44,6 +46,35 @@ pub(crate) fn undecided(state: &State) -> Vec<Vec<&Migration>> {
     found
 }
 
+/// How long a migration may keep those of other namespaces waiting. Most take less than a second.
+const TURN_MS: u64 = 10_000;
+
+/// Migrations that wait for each other, however long they take.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Lane<'a> {
+    pub(crate) is_drain: bool,
+    pub(crate) namespace: &'a str,
+}
+
+impl<'a> Lane<'a> {
+    pub fn of(migration: &'a Migration) -> Lane<'a> {
+        Lane {
+            is_drain: MigrationTrigger::of(migration) == MigrationTrigger::Drain,
+            namespace: migration.task.namespace(),
+        }
+    }
+
+    /// Whether this lane's migrations ignore `other`. A drain overtakes users' migrations, and every namespace
+    /// overtakes the slow migrations of the others.
+    pub fn overtakes(self, other: &Migration, now_ms: u64) -> bool {
+        let started = other.history.iter().find(|entered| entered.phase >= MigrationPhase::Reserved);
+        let is_slow = started.is_some_and(|started| now_ms >= started.at_ms + TURN_MS);
+
+        (self.is_drain && MigrationTrigger::of(other) == MigrationTrigger::User)
+            || (self.namespace != other.task.namespace() && is_slow)
+    }
+}
+
 /// A scope in which the number of concurrent migrations is limited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LimitScope<'a> {
@@ -76,13 +107,21 @@ pub(crate) fn limit_scopes<'a>(members: impl IntoIterator<Item = &'a Migration>)
     members.into_iter().flat_map(scopes_of).collect()
 }
 
-/// The number of migration groups in progress on each node and between each pair of nodes. A committed
+/// The number of migration groups in progress that a lane waits for, by node and pair of nodes. A committed
 /// migration with a lost target node doesn't count, because the target may never come back to finish it.
-pub(crate) fn in_progress(state: &State) -> BTreeMap<LimitScope<'_>, u32> {
+pub(crate) fn in_progress<'a>(
+    state: &'a State,
+    lane: Lane<'_>,
+    now_ms: u64,
+) -> BTreeMap<LimitScope<'a>, u32> {
     let is_stalled = |m: &Migration| !m.is_undecided() && !state.is_ready(&m.target);
     let mut seen = BTreeSet::new();
     let mut count = BTreeMap::new();
-    for migration in state.migrations().values().filter(|m| m.is_in_progress() && !is_stalled(m)) {
+    for migration in state
+        .migrations()
+        .values()
+        .filter(|m| m.is_in_progress() && !is_stalled(m) && !lane.overtakes(m, now_ms))
+    {
         for scope in scopes_of(migration) {
             if seen.insert((group_key(migration), scope)) {
                 *count.entry(scope).or_insert(0) += 1;
@@ -95,7 +134,8 @@ pub(crate) fn in_progress(state: &State) -> BTreeMap<LimitScope<'_>, u32> {
 /// Whether a migration group is queued, its target nodes are schedulable, and all its nodes and node pairs
 /// are below their limits of concurrent migrations.
 pub(crate) fn can_start(state: &State, members: &[Migration], limit: impl Fn(LimitScope<'_>) -> u32) -> bool {
-    let busy = in_progress(state);
+    let Some(first) = members.first() else { return false };
+    let busy = in_progress(state, Lane::of(first), state.clock_ms());
     let has_capacity = |scope: LimitScope<'_>| busy.get(&scope).copied().unwrap_or(0) < limit(scope);
     let open = |node: &NodeName| state.node(node).is_some_and(|node| node.is_schedulable());
     members.iter().all(|m| m.phase == MigrationPhase::Requested && open(&m.target))

@@ -174,7 +174,7 @@ pub fn plan(state: &State, now_ms: u64, config: &PlannerConfig) -> Plan {
     checkpoints::plan_releases(state, &mut plan);
     drain::plan_removals(state, &mut plan);
     bases::plan_discards(state, now_ms, &mut plan);
-    queue::plan_admissions(state, config, &mut plan);
+    queue::plan_admissions(state, now_ms, config, &mut plan);
     // Runs before placement, because a task is placed where its volumes are.
     replication::plan_failovers(state, &mut plan);
     jobs::plan_runs(state, now_ms, &mut plan);

@@ -13,7 +13,7 @@ use dray_model::{
 use scheduler_core::checkpoints::chain;
 use scheduler_core::plan::PlannerConfig;
 use scheduler_core::state::CHECKPOINT_COPIES;
-use scheduler_core::{Change, ClusterVersion, Replica, State};
+use scheduler_core::{Change, ClusterVersion, Lane, Replica, State};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A safety or liveness invariant that a simulation run violated.
@@ -553,7 +553,7 @@ fn migration_limits_hold(
     planning: &PlannerConfig,
     exempt: &BTreeSet<MigrationId>,
 ) -> Result<(), InvariantViolation> {
-    let mut moves: BTreeMap<BTreeSet<&NodeName>, BTreeSet<String>> = BTreeMap::new();
+    let mut moves: BTreeMap<(Lane<'_>, BTreeSet<&NodeName>), BTreeSet<String>> = BTreeMap::new();
     for m in state
         .migrations()
         .values()
@@ -562,15 +562,15 @@ fn migration_limits_hold(
         let name = m.group.map_or_else(|| m.id.to_string(), |group| group.to_string());
         let sites = [vec![&m.source], vec![&m.target], vec![&m.source, &m.target]];
         for site in sites {
-            moves.entry(site.into_iter().collect()).or_default().insert(name.clone());
+            moves.entry((Lane::of(m), site.into_iter().collect())).or_default().insert(name.clone());
         }
     }
     let most = |site: &BTreeSet<&NodeName>| match site.len() {
         1 => planning.migrations_per_node,
         _ => planning.migrations_per_link.unwrap_or(u32::MAX),
     };
-    match moves.into_iter().find(|(site, moves)| moves.len() > most(site) as usize) {
-        Some((site, moves)) => {
+    match moves.into_iter().find(|((_, site), moves)| moves.len() > most(site) as usize) {
+        Some(((_, site), moves)) => {
             let nodes = site.into_iter().map(ToString::to_string).collect();
             Err(InvariantViolation::TooManyMigrations { nodes, moves: moves.len() })
         }

@@ -7,13 +7,13 @@
 use super::{Plan, PlannerConfig};
 use crate::command::{CheckpointRequest, Op};
 use crate::disruption_budget::DisruptionBudgets;
-use crate::migration_group::{LimitScope, failed_since};
+use crate::migration_group::{Lane, LimitScope, failed_since};
 use crate::place::{
     ClusterSnapshot, Departure, DrainPlan, TimeSlot, departure, idle_departure, plan_drain, time_slots,
     to_drain,
 };
 use crate::refusal::Refusal;
-use crate::state::{DRAIN_REASON_PREFIX, State};
+use crate::state::{DRAIN_REASON_PREFIX, MigrationTrigger, State};
 use dray_model::checkpoint::CheckpointOrigin;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::{DesiredState, Liveness, Migration, MigrationPhase, Node};
@@ -35,44 +35,94 @@ pub(super) fn plan_drains<'a>(
     let state = snapshot.state();
     plan_restores(state, plan);
     let draining = || state.nodes().values().filter(|node| node.draining);
-    let mut in_progress: usize = draining().map(|node| outgoing_migrations(state, &node.name)).sum();
+    let outgoing: Vec<&Migration> = draining().flat_map(|node| outgoing(state, &node.name)).collect();
+    let mut planned = 0;
+
     for node in draining() {
         plan_restarts_elsewhere(snapshot, node, plan);
         plan_completion(snapshot, node, plan);
-        // For each frozen task, the next is being prepared.
-        let fitting = node.info.capabilities.concurrent_freezes().saturating_mul(2);
-        let (limit, retry_ms) = match node.drain_deadline {
-            Some(_) => (DEADLINE_MIGRATIONS.into(), DEADLINE_RETRY_MS),
-            None => {
-                (config.limit(state, LimitScope::Node(&node.name)).min(fitting) as usize, config.retry_ms)
-            }
-        };
-        let (mut here, slots) =
-            (outgoing_migrations(state, &node.name), time_slots(snapshot, &node.name, now_ms));
-        let mut sends_large = slots.iter().any(|slot| slot.is_large() && slot.task.migration.is_some());
+        plan_takeovers(state, node, plan);
+
+        let (limit, retry_ms) = pace(state, node, config);
+        let slots = time_slots(snapshot, &node.name, now_ms);
+        let mut sends_large = slots.iter().any(|slot| fills_link(state, slot));
+        let planned_elsewhere = planned;
+
         for slot in slots {
-            if node.drain_deadline.is_none() && (here >= limit || in_progress >= config.drain_migrations_max)
-            {
-                break;
+            let lane = Lane { is_drain: true, namespace: slot.task.id.namespace() };
+            let awaited = outgoing.iter().filter(|other| !lane.overtakes(other, now_ms));
+            let everywhere = planned + awaited.clone().count();
+            let here =
+                planned - planned_elsewhere + awaited.filter(|other| other.source == node.name).count();
+            if node.drain_deadline.is_none() && (here >= limit || everywhere >= config.drain_migrations_max) {
+                continue;
             }
+
             if failed_since(state, &slot.task.id, now_ms.saturating_sub(retry_ms)).is_some()
                 || !budgets.allows(slot.task)
             {
                 continue;
             }
+
             let Ok((how, target)) = confirmed_departure(snapshot, &slot, now_ms) else { continue };
             if matches!(how, Departure::Migrate | Departure::MakeRoom(_)) {
                 // A task that is late anyway must not slow down the others.
                 if here >= limit || (slot.is_large() && sends_large) || (slot.is_late && here > 0) {
                     continue;
                 }
-                (here, in_progress, sends_large) =
-                    (here + 1, in_progress + 1, sends_large || slot.is_large());
+                planned += 1;
+                sends_large |= slot.is_large();
             }
+
             budgets.take(slot.task);
             how.project(snapshot, slot.task, &target);
             let reason = format!("{DRAIN_REASON_PREFIX}{}", node.name);
             plan_departure(&slot, (how, target), &reason, plan);
+        }
+    }
+}
+
+/// Returns how many migrations a node's drain runs at once, and after how many milliseconds it retries one.
+fn pace(state: &State, node: &Node, config: &PlannerConfig) -> (usize, u64) {
+    if node.drain_deadline.is_some() {
+        return (DEADLINE_MIGRATIONS.into(), DEADLINE_RETRY_MS);
+    }
+
+    // For each frozen task, the next is being prepared.
+    let fitting = node.info.capabilities.concurrent_freezes().saturating_mul(2);
+    (config.limit(state, LimitScope::Node(&node.name)).min(fitting) as usize, config.retry_ms)
+}
+
+/// Whether a large task is being sent at full speed.
+fn fills_link(state: &State, slot: &TimeSlot<'_>) -> bool {
+    let migration = slot.task.migration.and_then(|id| state.migration(id));
+    slot.is_large() && migration.is_some_and(|running| running.params.bandwidth_bytes_per_s.is_none())
+}
+
+/// Aborts the users' migrations off a node that has a deadline, which they know nothing of. The drain starts its own.
+fn plan_takeovers(state: &State, node: &Node, plan: &mut Plan) {
+    let Some(deadline) = node.drain_deadline else { return };
+
+    for migration in outgoing(state, &node.name) {
+        // A later request is the user's way to move a task that the drain can't. It stays, unless it is slower.
+        let is_earlier =
+            migration.history.first().is_some_and(|requested| requested.at_ms <= node.draining_since_ms);
+        let own_limit = state.workload(&migration.task.workload).and_then(|one| one.spec.migration.bandwidth);
+        let is_slower = migration.params.bandwidth_bytes_per_s.unwrap_or(u64::MAX)
+            < own_limit.map_or(u64::MAX, |limit| limit.0);
+        let may_be_late = migration.phase < MigrationPhase::Frozen
+            && migration.deadline_ms.is_none_or(|end_ms| end_ms > deadline.at_ms);
+
+        if MigrationTrigger::of(migration) == MigrationTrigger::User
+            && (is_earlier || is_slower)
+            && may_be_late
+        {
+            let failure = format!("the drain of {} has a deadline, and migrates the task itself", node.name);
+            plan.push_for(
+                &migration.task,
+                Op::AbortMigration { id: migration.id, failure },
+                "a drain has a deadline",
+            );
         }
     }
 }
@@ -169,8 +219,11 @@ pub(super) fn plan_removals(state: &State, plan: &mut Plan) {
 
 /// Counts the in-progress migrations off a node.
 pub(super) fn outgoing_migrations(state: &State, node: &NodeName) -> usize {
-    let busy = |m: &&Migration| m.source == *node && m.phase < MigrationPhase::Resumed;
-    state.migrations().values().filter(busy).count()
+    outgoing(state, node).count()
+}
+
+fn outgoing<'a>(state: &'a State, node: &'a NodeName) -> impl Iterator<Item = &'a Migration> {
+    state.migrations().values().filter(move |m| m.source == *node && m.phase < MigrationPhase::Resumed)
 }
 
 /// Stops tasks that have failed or are in restart backoff. They have no state to migrate, and are placed on

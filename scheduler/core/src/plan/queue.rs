@@ -1,29 +1,37 @@
 //! The migration queue, which enforces the limits on concurrent migrations per node and per link (pair of
-//! nodes). Migrations that share a node or link start in request order, so that none starves. A migration
+//! nodes). Drains go first, namespaces take turns, and each one's migrations start in request order. A migration
 //! that waits only for its link doesn't block other migrations from using its nodes.
 
 use super::{Plan, PlanStep, PlannerConfig};
 use crate::apply::apply;
 use crate::command::{Command, Op};
-use crate::migration_group::{self, LimitScope};
+use crate::migration_group::{self, Lane, LimitScope};
 use crate::state::State;
 use dray_model::ids::MigrationId;
 use dray_model::{Migration, MigrationPhase};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-pub(super) fn plan_admissions(state: &State, config: &PlannerConfig, plan: &mut Plan) {
-    let mut busy = migration_group::in_progress(state);
-    // Nodes and links that an earlier migration is queued for.
-    let mut waited_for: BTreeSet<LimitScope<'_>> = BTreeSet::new();
+pub(super) fn plan_admissions(state: &State, now_ms: u64, config: &PlannerConfig, plan: &mut Plan) {
+    let mut busy_by_lane = BTreeMap::new();
+    let mut admitted: BTreeMap<LimitScope<'_>, u32> = BTreeMap::new();
+    // Nodes and links that an earlier migration of the lane is queued for.
+    let mut waited_for_by_lane: BTreeMap<Lane<'_>, BTreeSet<LimitScope<'_>>> = BTreeMap::new();
+
     for members in waiting(state) {
         let Some(first) = members.first() else { continue };
         if let Some(failure) = blocker(state, &members) {
             plan.push(Op::AbortMigration { id: first.id, failure }, "the migration can no longer start");
             continue;
         }
+
+        let lane = Lane::of(first);
+        let busy =
+            busy_by_lane.entry(lane).or_insert_with(|| migration_group::in_progress(state, lane, now_ms));
+        let waited_for = waited_for_by_lane.entry(lane).or_default();
         let scopes = migration_group::limit_scopes(members.iter().copied());
         let full = |scope: &LimitScope<'_>| {
-            waited_for.contains(scope) || busy.get(scope).copied().unwrap_or(0) >= config.limit(state, *scope)
+            let taken = busy.get(scope).unwrap_or(&0) + admitted.get(scope).unwrap_or(&0);
+            waited_for.contains(scope) || taken >= config.limit(state, *scope)
         };
         let lacks: Vec<LimitScope<'_>> = scopes.iter().copied().filter(full).collect();
         if !lacks.is_empty() {
@@ -32,7 +40,7 @@ pub(super) fn plan_admissions(state: &State, config: &PlannerConfig, plan: &mut 
             continue;
         }
         plan.push(reserve_op(state, first.id, &scopes, config), "next in the migration queue");
-        scopes.into_iter().for_each(|scope| *busy.entry(scope).or_insert(0) += 1);
+        scopes.into_iter().for_each(|scope| *admitted.entry(scope).or_insert(0) += 1);
     }
 }
 
@@ -48,7 +56,7 @@ pub fn admissions_after(steps: &[PlanStep], state: &State, config: &PlannerConfi
     apply(&mut projected, state.applied() + 1, &Command::new(state.clock_ms(), requests));
 
     let mut plan = Plan { steps_max: config.steps_max, ..Plan::default() };
-    plan_admissions(&projected, config, &mut plan);
+    plan_admissions(&projected, state.clock_ms(), config, &mut plan);
     plan.steps.retain(|step| matches!(step.op, Op::ReserveMigration { .. }));
     plan.steps
 }
@@ -67,9 +75,20 @@ fn reserve_op(
     Op::ReserveMigration { id, limits, link_limit: config.migrations_per_link }
 }
 
+/// Returns the queued migration groups, in the order in which they get their turn.
 fn waiting(state: &State) -> impl Iterator<Item = Vec<&Migration>> {
-    let waits = |members: &Vec<&Migration>| members.iter().all(|m| m.phase == MigrationPhase::Requested);
-    migration_group::undecided(state).into_iter().filter(waits)
+    let mut lengths: BTreeMap<Lane<'_>, usize> = BTreeMap::new();
+    let mut queue = BTreeMap::new();
+    for members in migration_group::undecided(state) {
+        let lane = Lane::of(members[0]);
+        let position = lengths.entry(lane).or_default();
+        *position += 1;
+
+        if members.iter().all(|member| member.phase == MigrationPhase::Requested) {
+            queue.insert((!lane.is_drain, *position, members[0].id), members);
+        }
+    }
+    queue.into_values()
 }
 
 /// Returns the reason why a queued migration group can no longer start, if any.

@@ -7,7 +7,7 @@ use dray_model::{CheckpointPhase, DesiredState, Liveness, Migration, MigrationPh
 use proptest::prelude::*;
 use scheduler_core::assignment::CheckpointAssignments;
 use scheduler_core::plan::PlannerConfig;
-use scheduler_core::{AffectedNodes, State, assignment};
+use scheduler_core::{AffectedNodes, Lane, State, assignment};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Checks all invariants across one log entry.
@@ -236,17 +236,17 @@ fn commit_requires_restore(before: &State, after: &State) -> Result<(), TestCase
     Ok(())
 }
 
-/// No node exceeds its limit of concurrent migrations. A migration group counts as one.
+/// No node exceeds its limit of concurrent migrations in any lane. A migration group counts as one.
 fn migration_limits_hold(state: &State) -> Result<(), TestCaseError> {
-    let mut moves: BTreeMap<&NodeName, BTreeSet<String>> = BTreeMap::new();
+    let mut moves: BTreeMap<(Lane<'_>, &NodeName), BTreeSet<String>> = BTreeMap::new();
     for m in state.migrations().values().filter(|m| m.is_in_progress()) {
         let name = m.group.map_or_else(|| m.id.to_string(), |group| group.to_string());
         for node in [&m.source, &m.target] {
-            moves.entry(node).or_default().insert(name.clone());
+            moves.entry((Lane::of(m), node)).or_default().insert(name.clone());
         }
     }
     let most = PlannerConfig::default().migrations_per_node as usize;
-    for (node, moves) in moves {
+    for ((_, node), moves) in moves {
         prop_assert!(moves.len() <= most, "{} exceeds its migration limit: {:?}", node, moves);
     }
     Ok(())
