@@ -6,7 +6,9 @@
 
 use crate::files::{read_json, write_json};
 use crate::machine::{Machine, blocking};
+use anyhow::{Result, bail};
 use dray_model::catalog::{self, CatalogChange};
+use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -16,6 +18,8 @@ use tokio::sync::watch;
 pub(crate) struct Catalog {
     path: Arc<Path>,
     current: watch::Sender<Arc<catalog::Catalog>>,
+    /// Why the last subscription has ended, until another has delivered the catalog.
+    failure: Arc<Mutex<Option<String>>>,
 }
 
 impl Catalog {
@@ -23,7 +27,7 @@ impl Catalog {
     pub(crate) fn open(machine: &Machine) -> Catalog {
         let path: PathBuf = machine.config.run_dir.join("catalog.json");
         let known: catalog::Catalog = read_json(&path).ok().flatten().unwrap_or_default();
-        Catalog { path: path.into(), current: watch::Sender::new(Arc::new(known)) }
+        Catalog { path: path.into(), current: watch::Sender::new(Arc::new(known)), failure: Arc::default() }
     }
 
     pub(crate) fn current(&self) -> Arc<catalog::Catalog> {
@@ -38,6 +42,21 @@ impl Catalog {
     /// Applies a catalog change from a scheduler. `index` is the last Raft log entry that the scheduler knew.
     pub(crate) fn apply(&self, change: CatalogChange, index: u64) {
         self.current.send_modify(|known| Arc::make_mut(known).apply(change, index));
+        *self.failure.lock() = None;
+    }
+
+    pub(crate) fn record_failure(&self, failure: String) {
+        *self.failure.lock() = Some(failure);
+    }
+
+    /// Fails while no scheduler keeps this copy current.
+    pub(crate) fn check_subscribed(&self) -> Result<()> {
+        match &*self.failure.lock() {
+            Some(failure) => bail!(
+                "the agent doesn't learn of new services and tasks: {failure}; check that it reaches the schedulers"
+            ),
+            None => Ok(()),
+        }
     }
 
     /// Writes the catalog to disk after every change. Runs for the lifetime of the agent.

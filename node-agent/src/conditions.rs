@@ -20,6 +20,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use crate::catalog::Catalog;
+use crate::contact::LeaderContact;
 use crate::handle::NodeHandle;
 use crate::machine::{Machine, blocking};
 
@@ -27,6 +29,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// A probe must fail this often in a row, which takes longer than the agent's own repairs.
 const FAILURES_MIN: u32 = 4;
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// More than a heartbeat, and less than a probe takes to fail.
+const OUTAGE_SILENCE_MS: u64 = 4000;
 /// A busy disk can take a minute for one write. The kernel reports a hung task after two.
 const HANG_TIMEOUT: Duration = Duration::from_mins(3);
 /// A share's server that is down makes calls hang, and not fail.
@@ -37,16 +41,25 @@ const SHARE_HANG_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct NodeConditions {
     machine: Machine,
     node: NodeHandle,
+    catalog: Catalog,
+    contact: Arc<LeaderContact>,
     /// `None` until every probe has had a result, or the disk has failed.
     pub(crate) failures: watch::Sender<Option<ProbeFailures>>,
     results: Arc<Mutex<BTreeMap<NodeProbe, Option<String>>>>,
 }
 
 impl NodeConditions {
-    pub(crate) fn new(machine: &Machine, node: &NodeHandle) -> NodeConditions {
+    pub(crate) fn new(
+        machine: &Machine,
+        node: &NodeHandle,
+        catalog: &Catalog,
+        contact: &Arc<LeaderContact>,
+    ) -> NodeConditions {
         NodeConditions {
             machine: machine.clone(),
             node: node.clone(),
+            catalog: catalog.clone(),
+            contact: contact.clone(),
             failures: watch::Sender::default(),
             results: Arc::default(),
         }
@@ -61,7 +74,7 @@ impl NodeConditions {
 
     fn probes(&self) -> BTreeSet<NodeProbe> {
         let capabilities = &self.machine.about.capabilities;
-        let mut probes = BTreeSet::from([NodeProbe::Disk, NodeProbe::Overlay]);
+        let mut probes = BTreeSet::from([NodeProbe::Disk, NodeProbe::Overlay, NodeProbe::Catalog]);
         if capabilities.firewall {
             probes.extend([NodeProbe::Dns, NodeProbe::Forwarding]);
         }
@@ -103,6 +116,9 @@ impl NodeConditions {
             NodeProbe::Overlay => network::check_overlay(machine, &self.node.assignment()).await,
             NodeProbe::Dns => machine.blocking(network::check_dns).await,
             NodeProbe::Forwarding => network::check_forwarding(machine, &self.node.assignment()).await,
+            // An outage of the schedulers isn't this node's fault.
+            NodeProbe::Catalog if self.contact.silence_ms() > OUTAGE_SILENCE_MS => Ok(()),
+            NodeProbe::Catalog => self.catalog.check_subscribed(),
             NodeProbe::Link(address) => network::check_link(machine, *address).await,
             NodeProbe::SharedPath(path) => {
                 let path = PathBuf::from(path);

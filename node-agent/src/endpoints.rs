@@ -21,6 +21,7 @@ use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow};
 use container_network::{EndpointMiss, NodeNetwork};
 use dray_model::assignment::Assignment;
+use dray_model::catalog::CatalogChange;
 use map::{EndpointMap, Location};
 use pending::PendingLookups;
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,6 +57,7 @@ pub(crate) async fn run_resolver(machine: Machine, node: NodeHandle, catalog: Ca
         pending: PendingLookups::default(),
         subscription: None,
         catalog,
+        partial_change: None,
         cluster_generation: None,
     };
     let (event_sender, mut events) = mpsc::channel(16);
@@ -103,6 +105,8 @@ struct EndpointResolver<'a> {
     subscription: Option<(SubscriptionHandle, Instant)>,
     /// The workload catalog, whose updates arrive on the same stream as endpoint locations.
     catalog: Catalog,
+    /// The parts of a change that have arrived, and the log index of the first.
+    partial_change: Option<(CatalogChange, u64)>,
     /// The cluster's generation as of the node's last assignment. It increases when an operator accepts a
     /// Raft log that has lost entries.
     cluster_generation: Option<u64>,
@@ -141,17 +145,33 @@ impl EndpointResolver<'_> {
 
     async fn handle_event(&mut self, event: SubscriptionEvent) {
         match event {
+            SubscriptionEvent::Ended(failure) => {
+                self.partial_change = None;
+                self.catalog.record_failure(failure);
+            }
             SubscriptionEvent::Connected(handle) => {
                 handle.send(self.map.full_subscription()).await;
                 self.subscription = Some((handle, Instant::now()));
             }
             SubscriptionEvent::Update(mut update) => {
                 if let Some(change) = update.catalog.take() {
-                    self.catalog.apply(change, update.index);
+                    self.add_catalog_part(change, update.index);
                 }
                 self.map.apply_update(&update);
                 self.sync_addresses(update.nodes.into_keys().collect()).await;
             }
+        }
+    }
+
+    /// Applies a change once it is complete, so that no service is missing meanwhile.
+    fn add_catalog_part(&mut self, part: CatalogChange, index: u64) {
+        match &mut self.partial_change {
+            Some((change, _)) => change.append(part),
+            None => self.partial_change = Some((part, index)),
+        }
+
+        if let Some((change, index)) = self.partial_change.take_if(|(change, _)| !change.has_more) {
+            self.catalog.apply(change, index);
         }
     }
 

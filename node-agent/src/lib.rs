@@ -196,7 +196,7 @@ async fn serve(config: Config) -> Result<()> {
         probe_locks,
         samples,
     };
-    let conditions = NodeConditions::new(&agent.machine, &agent.node);
+    let conditions = NodeConditions::new(&agent.machine, &agent.node, &catalog, &agent.contact);
     let report_sources = report_sources(&actor, &agent, (&transfers, &conditions), usage);
     // Each future runs for the lifetime of the agent. When one finishes, the others are dropped and the agent
     // exits. Unlike `select!`, this polls only the future that was woken.

@@ -18,6 +18,7 @@ use crate::auth;
 use crate::cluster::{Cluster, RpcResult, STALENESS_MAX};
 use crate::raft::error::ReadError;
 use catalog::Catalog;
+use dray_model::catalog::CatalogChange;
 use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
 use dray_proto::convert::ValidationError;
 use dray_proto::internal as wire;
@@ -148,8 +149,11 @@ impl wire::endpoint_service_server::EndpointService for EndpointsService {
         let too_old = self.cluster.clone().until_stale(leaderless_timeout);
         let (queue, responses) = mpsc::channel(RESPONSE_QUEUE_LEN);
         let (id, wake) = self.shared.lock().subscribers.open(node);
-        let catalog =
-            first.catalog.then(|| CatalogCursor { changed: self.catalog_changed.subscribe(), read: None });
+        let catalog = first.catalog.then(|| CatalogCursor {
+            changed: self.catalog_changed.subscribe(),
+            read: None,
+            rest: None,
+        });
         let stream = NodeStream { id, wake, shared: self.shared.clone(), queue, catalog };
         stream.update_subscription(first)?;
         tokio::spawn(stream.run(requests, too_old));
@@ -173,13 +177,22 @@ struct NodeStream {
 struct CatalogCursor {
     changed: watch::Receiver<()>,
     read: Option<catalog::CatalogVersion>,
+    /// What the last message had no room for.
+    rest: Option<CatalogChange>,
 }
 
 impl CatalogCursor {
+    fn next_part(&mut self, catalog: &Catalog) -> Option<CatalogChange> {
+        let mut change = self.rest.take().or_else(|| catalog.since(&mut self.read))?;
+        let part = change.take_part();
+        self.rest = part.has_more.then_some(change);
+        Some(part)
+    }
+
     /// Waits until there is a service catalog update to send to the node. Cancel safe.
     async fn wait_for_change(reader: &mut Option<CatalogCursor>) {
         match reader {
-            Some(reader) if reader.read.is_none() => {}
+            Some(reader) if reader.read.is_none() || reader.rest.is_some() => {}
             // The service holds the sender, so this can't fail.
             Some(reader) => drop(reader.changed.changed().await),
             None => std::future::pending().await,
@@ -244,7 +257,7 @@ impl NodeStream {
         let pending = shared.subscribers.take_pending(self.id);
         let pending =
             pending.ok_or_else(|| Status::aborted("the node has opened a newer stream of endpoints"))?;
-        let catalog = self.catalog.as_mut().and_then(|reader| shared.catalog.since(&mut reader.read));
+        let catalog = self.catalog.as_mut().and_then(|reader| reader.next_part(&shared.catalog));
         Ok(EndpointUpdate { catalog, ..shared.map.look_up(pending) }.into())
     }
 }

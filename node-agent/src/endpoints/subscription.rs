@@ -34,6 +34,8 @@ pub(super) enum SubscriptionEvent {
     Connected(SubscriptionHandle),
     /// The scheduler sent endpoint locations.
     Update(EndpointUpdate),
+    /// The stream has ended or was refused, for this reason.
+    Ended(String),
 }
 
 /// Handle for changing which IP addresses' locations the node subscribes to. Dropping it closes the stream
@@ -73,7 +75,13 @@ pub(super) async fn run_stream(machine: Machine, node: NodeHandle, events: mpsc:
         let scheduler = schedulers[next % schedulers.len()];
         // Accept stale data only after every scheduler has failed to provide current data.
         let accept_old = failures >= schedulers.len();
-        match subscribe(&machine, scheduler, accept_old, &mut seen, &events).await {
+        let ended = subscribe(&machine, scheduler, accept_old, &mut seen, &events).await;
+        let reason =
+            ended.as_ref().map_or_else(|error| format!("{error:#}"), |()| "the stream has ended".into());
+        // The receiver outlives this future.
+        let _ = events.send(SubscriptionEvent::Ended(format!("{scheduler}: {reason}"))).await;
+
+        match ended {
             Ok(()) => (failures, pause) = (0, BACKOFF_RANGE[0]),
             Err(error) => {
                 tracing::debug!(%scheduler, accept_old, "endpoint subscription failed; trying the next scheduler: {error:#}");

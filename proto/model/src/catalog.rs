@@ -68,10 +68,44 @@ impl Service {
 pub struct CatalogChange {
     /// Whether this is the full service catalog, which replaces all previous state, instead of a diff.
     pub is_full: bool,
+    /// Whether more services follow in the next message. The change takes effect with its last part.
+    pub has_more: bool,
     /// Services that were added or changed. A `None` value means that the service was removed.
     pub services: BTreeMap<WorkloadName, Option<Service>>,
     /// The addresses of all nodes, by underlay IP. Set only if a node was added or has changed.
     pub nodes: Option<BTreeMap<Ipv4Addr, CatalogNode>>,
+}
+
+/// A part of a change ends after this many services, tasks and ports. Each takes at most 150 bytes, so a part fits
+/// into gRPC's default 4 MiB, also with the largest service at its end.
+const PART_ITEMS: usize = 8192;
+
+impl CatalogChange {
+    /// Takes as much of the change as fits into one message, and leaves the rest.
+    #[must_use]
+    pub fn take_part(&mut self) -> CatalogChange {
+        let mut services = BTreeMap::new();
+        let mut items = 0;
+        while items < PART_ITEMS
+            && let Some((name, service)) = self.services.pop_first()
+        {
+            items += 1 + service.as_ref().map_or(0, |service| service.tasks.len() + service.ports.len());
+            services.insert(name, service);
+        }
+
+        CatalogChange {
+            is_full: self.is_full,
+            has_more: !self.services.is_empty(),
+            services,
+            nodes: self.nodes.take(),
+        }
+    }
+
+    /// Adds the next part of the same change.
+    pub fn append(&mut self, part: CatalogChange) {
+        self.services.extend(part.services);
+        self.has_more = part.has_more;
+    }
 }
 
 impl Catalog {

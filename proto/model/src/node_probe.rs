@@ -24,6 +24,8 @@ pub enum NodeProbe {
     Dns,
     /// The machine forwards the tasks' packets.
     Forwarding,
+    /// The agent receives the addresses of the cluster's services and tasks.
+    Catalog,
     /// The machine's link to a network is up. Matters only for that network's floating IPs.
     Link(Ipv4Net),
     /// The server of a shared path responds.
@@ -39,7 +41,8 @@ pub struct NodeFault {
 
 impl NodeProbe {
     /// The types of all conditions that probes decide.
-    pub const CONDITIONS: [&str; 6] = ["Disk", "Overlay", "DNS", "Forwarding", "Link", "SharedPath"];
+    pub const CONDITIONS: [&str; 7] =
+        ["Disk", "Overlay", "DNS", "Forwarding", "Catalog", "Link", "SharedPath"];
 
     /// The type of the condition that is false while this probe fails.
     pub fn condition(&self) -> &'static str {
@@ -48,6 +51,7 @@ impl NodeProbe {
             NodeProbe::Overlay => "Overlay",
             NodeProbe::Dns => "DNS",
             NodeProbe::Forwarding => "Forwarding",
+            NodeProbe::Catalog => "Catalog",
             NodeProbe::Link(_) => "Link",
             NodeProbe::SharedPath(_) => "SharedPath",
         }
@@ -60,7 +64,11 @@ impl fmt::Display for NodeProbe {
         match self {
             NodeProbe::Link(network) => write!(f, " {network}"),
             NodeProbe::SharedPath(path) => write!(f, " {path}"),
-            NodeProbe::Disk | NodeProbe::Overlay | NodeProbe::Dns | NodeProbe::Forwarding => Ok(()),
+            NodeProbe::Disk
+            | NodeProbe::Overlay
+            | NodeProbe::Dns
+            | NodeProbe::Forwarding
+            | NodeProbe::Catalog => Ok(()),
         }
     }
 }
@@ -75,7 +83,8 @@ impl TryFrom<String> for NodeProbe {
     type Error = String;
 
     fn try_from(text: String) -> Result<NodeProbe, String> {
-        let plain = [NodeProbe::Disk, NodeProbe::Overlay, NodeProbe::Dns, NodeProbe::Forwarding];
+        let plain =
+            [NodeProbe::Disk, NodeProbe::Overlay, NodeProbe::Dns, NodeProbe::Forwarding, NodeProbe::Catalog];
         let probe = match text.split_once(' ') {
             Some(("Link", network)) => network.parse().ok().map(NodeProbe::Link),
             Some(("SharedPath", path)) => Some(NodeProbe::SharedPath(path.into())),

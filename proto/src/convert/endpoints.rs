@@ -72,7 +72,13 @@ impl From<CatalogChange> for internal::CatalogChange {
         };
         let nodes =
             change.nodes.map(|all| internal::NodeAddresses { nodes: all.into_iter().map(node).collect() });
-        internal::CatalogChange { full: change.is_full, services: services.collect(), removed, nodes }
+        internal::CatalogChange {
+            full: change.is_full,
+            has_more: change.has_more,
+            services: services.collect(),
+            removed,
+            nodes,
+        }
     }
 }
 
@@ -113,7 +119,12 @@ impl TryFrom<internal::CatalogChange> for CatalogChange {
         };
         let nodes =
             change.nodes.map(|all| all.nodes.into_iter().map(node).collect::<Result<_, ValidationError>>());
-        Ok(CatalogChange { is_full: change.full, services, nodes: nodes.transpose()? })
+        Ok(CatalogChange {
+            is_full: change.full,
+            has_more: change.has_more,
+            services,
+            nodes: nodes.transpose()?,
+        })
     }
 }
 
@@ -194,7 +205,8 @@ mod tests {
         };
         let services = [("shop".parse().unwrap(), Some(service)), ("old".parse().unwrap(), None)].into();
         let known = CatalogNode { ip: gone, public_key: "key".into(), mtu: 1450 };
-        let catalog = CatalogChange { is_full: true, services, nodes: Some([(node, known)].into()) };
+        let catalog =
+            CatalogChange { is_full: true, has_more: true, services, nodes: Some([(node, known)].into()) };
         let position = Some(dray_model::LogPosition {
             cluster: dray_model::ClusterId(1),
             generation: 2,

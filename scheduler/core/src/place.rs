@@ -165,7 +165,11 @@ impl TaskRequirements {
     /// Whether the task suffers if a probe fails on its node.
     pub(crate) fn depends_on(&self, probe: &NodeProbe) -> bool {
         match probe {
-            NodeProbe::Disk | NodeProbe::Overlay | NodeProbe::Dns | NodeProbe::Forwarding => true,
+            NodeProbe::Disk
+            | NodeProbe::Overlay
+            | NodeProbe::Dns
+            | NodeProbe::Forwarding
+            | NodeProbe::Catalog => true,
             NodeProbe::Link(link) => {
                 matches!(self.floating_ip, Ok(Some(ip)) if ip.network.contains(&link.addr()))
             }

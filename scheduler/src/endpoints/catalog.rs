@@ -115,8 +115,11 @@ impl Catalog {
         if known.map(|(_, known)| known) == Some(&service) || known.is_none() && service.is_none() {
             return;
         }
+        let is_removal = service.is_none();
         *self.mark_changed(name) = service;
-        if self.services.values().filter(|(_, service)| service.is_none()).count() > TOMBSTONES_MAX {
+        if is_removal
+            && self.services.values().filter(|(_, service)| service.is_none()).count() > TOMBSTONES_MAX
+        {
             self.services.retain(|_, (_, service)| service.is_some());
             self.changed.retain(|_, name| self.services.contains_key(name));
             self.complete_since = self.version;
@@ -143,7 +146,7 @@ impl Catalog {
         let services =
             changed.filter_map(service).filter(|(_, service)| !is_full || service.is_some()).collect();
         let nodes = known.is_none_or(|known| known < self.nodes.0).then(|| self.nodes.1.clone());
-        Some(CatalogChange { is_full, services, nodes })
+        Some(CatalogChange { is_full, has_more: false, services, nodes })
     }
 }
 
