@@ -24,7 +24,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, timeout, timeout_at};
 use tonic::Status;
 
 /// Interval between the leader's checks of deadlines and node liveness while the cluster state doesn't
@@ -48,7 +48,7 @@ const PLAN_STEPS_MAX: usize = 2_000;
 /// as persisting them.
 const STEPS_PER_ENTRY: usize = 250;
 
-/// Timeout for fetching the log tail of a failed task. The leader loop is blocked meanwhile.
+/// Timeout for fetching the log tails of a plan's failed tasks. The leader loop is blocked meanwhile.
 const LOG_TAIL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of lines and characters kept from the log of a failed task.
 const LOG_TAIL_LINES: u64 = 10;
@@ -109,11 +109,12 @@ impl Leader {
                 steps.extend(liveness.verdicts.into_iter().map(liveness_step));
                 next_check = started + pause;
             }
-            self.cluster.handle().view(|state| {
-                let planned = self.plan(state, &planning).into_iter();
-                steps.extend(planned.filter_map(|step| prepulls.admit(state, step)));
-                steps.extend(admissions_after(&steps, state, &planning));
-            });
+            let state = self.cluster.handle().view(State::clone);
+            steps.extend(
+                self.plan(&state, &planning).into_iter().filter_map(|step| prepulls.admit(&state, step)),
+            );
+            steps.extend(admissions_after(&steps, &state, &planning));
+            drop(state);
             self.cluster.handle().instruments().planning.observe(started.elapsed().as_secs_f64());
             // Balancing needs an up-to-date state, so a round runs only when no other steps are pending, or
             // when it is overdue.
@@ -126,7 +127,7 @@ impl Leader {
             let took = started.elapsed();
             self.attach_log_tails(&mut steps).await;
             if self.propose(steps).await {
-                // Sleep for as long as the state lock was held, so that others can take it.
+                // Planning leaves at least half of a CPU to others.
                 sleep(took).await;
                 continue;
             }
@@ -170,6 +171,7 @@ impl Leader {
     /// Attaches the failed task's last log lines to each planned command that fails a rolling update or job
     /// run, because the task and its log are about to be replaced.
     async fn attach_log_tails(&self, steps: &mut [PlanStep]) {
+        let deadline = Instant::now() + LOG_TAIL_TIMEOUT;
         for step in steps {
             let (Op::FailUpdate { failure, .. } | Op::FinishRun { failure: Some(failure), .. }) =
                 &mut step.op
@@ -183,7 +185,7 @@ impl Leader {
             });
             let Some((node, address, container)) = node else { continue };
             let reading = fetch_log_tail(&self.agents, &node, address, (&failure.task, container));
-            match timeout(LOG_TAIL_TIMEOUT, reading).await {
+            match timeout_at(deadline.into(), reading).await {
                 Ok(Ok(tail)) => failure.last_logs = tail,
                 Ok(Err(error)) => {
                     tracing::info!(task = %failure.task, %error, "failed to read the last log lines of a failed task")

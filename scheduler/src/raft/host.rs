@@ -5,9 +5,9 @@
 //! inbox, links, clock --> replica --> effects: send early, persist, send, respond
 //! ```
 //!
-//! Each iteration takes a batch of queued inputs, so that one fsync persists many commands. The replica is
-//! behind a lock only so that other threads can read its state. An iteration holds the lock until its writes
-//! are durable, so readers never see state that a crash could roll back.
+//! Each iteration takes a batch of queued inputs, so that one fsync persists many commands. Readers see
+//! a copy of the replica's state, which is replaced once the writes are durable. So they never wait for the disk, and
+//! never see state that a crash could roll back.
 
 use super::error::{InitializeError, ProposeError};
 use super::log::{LogError, RaftLog, quarantine};
@@ -84,7 +84,8 @@ enum Input {
 
 /// State shared between the Raft thread and every [`RaftHandle`].
 struct Shared {
-    replica: RwLock<(Replica, ChangeRing)>,
+    replica: Mutex<Replica>,
+    durable: RwLock<(State, ChangeRing)>,
     clock: Mutex<Clock>,
     started: Instant,
     status: watch::Sender<RaftStatus>,
@@ -96,6 +97,27 @@ struct Shared {
 }
 
 impl Shared {
+    /// Shows readers the state after the entries that `effects` has applied and persisted.
+    fn reveal(&self, state: &State, effects: &mut Effects) {
+        if effects.applied.is_empty() && !effects.restored {
+            return;
+        }
+
+        // Declared first, so that the old state is freed after the lock is released.
+        let mut other = state.clone();
+        let (visible, ring) = &mut *self.durable.write();
+        std::mem::swap(visible, &mut other);
+
+        if effects.restored {
+            *ring = ChangeRing::new(state.applied());
+            self.affected.lock().merge(AffectedNodes::all());
+        }
+        for applied in effects.applied.drain(..) {
+            ring.push(applied.index, applied.clock_ms, applied.changes);
+            self.affected.lock().merge(applied.affected);
+        }
+    }
+
     fn now_ms(&self, state: &State) -> u64 {
         let run_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.clock.lock().now_ms(unix_ms(), run_ms, state.clock_ms())
@@ -139,7 +161,8 @@ pub fn start(parts: HostParts) -> Result<(RaftHandle, oneshot::Receiver<HostErro
     let (events, links) = mpsc::unbounded_channel();
     parts.peers.set_members(parts.replica.state().members());
     let shared = Arc::new(Shared {
-        replica: RwLock::new((parts.replica, ChangeRing::new(applied))),
+        durable: RwLock::new((parts.replica.state().clone(), ChangeRing::new(applied))),
+        replica: Mutex::new(parts.replica),
         clock: Mutex::default(),
         started: Instant::now(),
         status: watch::Sender::new(RaftStatus::default()),
@@ -238,7 +261,7 @@ impl RaftHandle {
 
     /// Returns the term and the index of the last log entry.
     pub fn last_entry(&self) -> (u64, u64) {
-        self.shared.replica.read().0.last_entry()
+        self.shared.replica.lock().last_entry()
     }
 
     async fn initialize_with(&self, initialize: Initializer) -> Result<(), InitializeError> {
@@ -252,12 +275,12 @@ impl RaftHandle {
 
     /// Returns a copy of the cluster state, from which to make a Raft snapshot.
     pub fn draft(&self) -> SnapshotDraft {
-        self.shared.replica.read().0.draft()
+        self.shared.replica.lock().draft()
     }
 
     /// Returns the configuration of this scheduler's Raft replica.
     pub fn config(&self) -> replica::ReplicaConfig {
-        self.shared.replica.read().0.config().clone()
+        self.shared.replica.lock().config().clone()
     }
 
     /// Returns the ID of this scheduler's cluster, or `None` if its data directory is empty.
@@ -278,13 +301,13 @@ impl RaftHandle {
 
     /// Reads the local cluster state under a lock. Keep `read` short: it blocks the Raft thread.
     pub fn view<T>(&self, read: impl FnOnce(&State) -> T) -> T {
-        read(self.shared.replica.read().0.state())
+        read(&self.shared.durable.read().0)
     }
 
     /// Reads the local cluster state, and the ring buffer of recent changes to it, under one lock.
     pub fn view_with_ring<T>(&self, read: impl FnOnce(&State, &ChangeRing) -> T) -> T {
-        let shared = self.shared.replica.read();
-        read(shared.0.state(), &shared.1)
+        let (state, ring) = &*self.shared.durable.read();
+        read(state, ring)
     }
 
     /// Returns this scheduler's current view of the Raft leader and term.
@@ -356,8 +379,8 @@ impl Host {
                     _ => self.handle_inputs(batch.drain(..)),
                 },
                 Some(written) = drafted.recv() => self.finish_snapshot(written)?,
-                Some(event) = links.recv() => report_link_event(&mut self.shared.replica.write().0, event),
-                _ = clock.tick() => self.shared.replica.write().0.tick(),
+                Some(event) = links.recv() => report_link_event(&mut self.shared.replica.lock(), event),
+                _ = clock.tick() => self.shared.replica.lock().tick(),
                 // Yield between turns to process ticks and peer messages. Otherwise followers would miss a
                 // busy leader's heartbeats.
                 () = yield_now(), if has_more => {}
@@ -372,7 +395,7 @@ impl Host {
 
     fn handle_inputs(&mut self, batch: impl Iterator<Item = Input>) {
         let shared = self.shared.clone();
-        let replica = &mut shared.replica.write().0;
+        let replica = &mut shared.replica.lock();
         let mut readers = Vec::new();
         for input in batch {
             match input {
@@ -421,32 +444,24 @@ impl Host {
         }
     }
 
-    /// Performs the Raft replica's pending I/O: writes to disk and sends messages. Holds the lock on the
-    /// cluster state throughout, so readers never see unpersisted state.
+    /// Performs the Raft replica's pending I/O: writes to disk and sends messages.
     fn process_ready(&mut self) -> Result<Option<Effects>, HostError> {
         let parts = self.shared.clone();
-        let shared = &mut *parts.replica.write();
-        let Some(mut effects) = shared.0.ready()? else { return Ok(None) };
-        self.send(std::mem::take(&mut effects.early), &mut shared.0);
+        let replica = &mut *parts.replica.lock();
+        let Some(mut effects) = replica.ready()? else { return Ok(None) };
+        self.send(std::mem::take(&mut effects.early), replica);
         if !effects.persist.is_empty() {
             let started = Instant::now();
             self.log.save(std::mem::take(&mut effects.persist))?;
             parts.instruments.log_writes.observe(started.elapsed().as_secs_f64());
         }
-        self.peers.set_members(shared.0.state().members());
+        self.peers.set_members(replica.state().members());
         // This must follow the save, which may remove all other snapshot files.
         if let Some(draft) = effects.draft.take() {
             self.spawn_snapshot_write(draft)?;
         }
-        if effects.restored {
-            shared.1 = ChangeRing::new(shared.0.state().applied());
-            parts.affected.lock().merge(AffectedNodes::all());
-        }
-        for applied in std::mem::take(&mut effects.applied) {
-            shared.1.push(applied.index, applied.clock_ms, applied.changes);
-            parts.affected.lock().merge(applied.affected);
-        }
-        self.send(std::mem::take(&mut effects.messages), &mut shared.0);
+        self.send(std::mem::take(&mut effects.messages), replica);
+        parts.reveal(replica.state(), &mut effects);
         Ok(Some(effects))
     }
 
@@ -469,7 +484,7 @@ impl Host {
     fn finish_snapshot(&mut self, written: SnapshotWriteResult) -> Result<(), HostError> {
         let (finished, staged) = written?;
         self.log.set_staged(staged);
-        Ok(self.shared.replica.write().0.finish_snapshot(finished)?)
+        Ok(self.shared.replica.lock().finish_snapshot(finished)?)
     }
 
     fn send(&mut self, messages: Vec<Envelope>, replica: &mut Replica) {
@@ -496,7 +511,7 @@ impl Host {
 
     fn publish(&self) {
         let (status, applied) = {
-            let replica = &self.shared.replica.read().0;
+            let replica = &self.shared.replica.lock();
             let (leader, is_leader) = (replica.leader(), replica.is_active_leader());
             (RaftStatus { leader, is_leader, term: replica.term() }, replica.state().applied())
         };

@@ -6,6 +6,9 @@ use raft::prelude::{Entry, HardState, Snapshot};
 use raft::storage::RaftState;
 use raft::{GetEntriesContext, Storage, StorageError};
 
+/// Maximum size of the entries that are kept although a snapshot covers them.
+const KEPT_BYTES_MAX: usize = 8 << 20;
+
 /// An in-memory copy of the persisted Raft log.
 #[derive(Debug, Clone)]
 pub(super) struct MemoryLog {
@@ -97,9 +100,12 @@ impl MemoryLog {
     }
 
     /// Installs a Raft snapshot that this scheduler took, and drops the log entries that it covers except for
-    /// the last `keep`.
+    /// the last `keep`, as far as those fit into [`KEPT_BYTES_MAX`].
     pub(super) fn compact(&mut self, snapshot: Snapshot, keep: u64) {
-        let index = snapshot.get_metadata().index.saturating_sub(keep);
+        let covered = snapshot.get_metadata().index;
+        let newest_first = self.entries.iter().rev().skip_while(|entry| entry.index > covered);
+        let index = covered - keep.min(count_within(newest_first, KEPT_BYTES_MAX) as u64);
+
         self.snapshot = snapshot;
         if index > self.base.0
             && let Some(term) = self.term_of(index)
@@ -114,6 +120,17 @@ impl MemoryLog {
     fn offset(&self, index: u64) -> Option<usize> {
         usize::try_from(index.checked_sub(self.first())?).ok()
     }
+}
+
+/// Counts the first entries whose data fits into `bytes_max`.
+fn count_within<'a>(entries: impl Iterator<Item = &'a Entry>, bytes_max: usize) -> usize {
+    let mut bytes = 0;
+    entries
+        .take_while(|entry| {
+            bytes += entry.data.len();
+            bytes <= bytes_max
+        })
+        .count()
 }
 
 impl Storage for MemoryLog {
@@ -131,8 +148,14 @@ impl Storage for MemoryLog {
         let unavailable = raft::Error::Store(StorageError::Unavailable);
         let low = self.offset(low).ok_or(raft::Error::Store(StorageError::Compacted))?;
         let high = self.offset(high).ok_or(raft::Error::Store(StorageError::Compacted))?;
-        let mut entries = self.entries.get(low..high).ok_or(unavailable)?.to_vec();
-        raft::util::limit_size(&mut entries, max_size.into());
+        let wanted = self.entries.get(low..high).ok_or(unavailable)?;
+
+        // Raft asks for the whole rest of the log each time, so only what can fit is copied.
+        let max_size = max_size.into();
+        let bytes_max = max_size.and_then(|bytes| bytes.try_into().ok()).unwrap_or(usize::MAX);
+        let mut entries: Vec<_> =
+            wanted.iter().take(count_within(wanted.iter(), bytes_max) + 1).cloned().collect();
+        raft::util::limit_size(&mut entries, max_size);
         Ok(entries)
     }
 
