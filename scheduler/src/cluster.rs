@@ -79,6 +79,8 @@ pub struct Cluster {
     /// Resource usage reported by the nodes. Empty unless this scheduler is the leader.
     metrics: Arc<Mutex<Metrics>>,
     current_at: Arc<Mutex<Instant>>,
+    /// When this scheduler asked the leader for a read index, and the answer. Locked during a request.
+    leaders_read_index: Arc<tokio::sync::Mutex<Option<(Instant, u64)>>>,
 }
 
 impl Cluster {
@@ -100,6 +102,7 @@ impl Cluster {
             backup_error: Arc::default(),
             metrics: Arc::default(),
             current_at: Arc::new(Mutex::new(Instant::now())),
+            leaders_read_index: Arc::default(),
         }
     }
 
@@ -418,14 +421,32 @@ impl Cluster {
         }
     }
 
+    /// Asks the leader for a read index. Concurrent callers share a request, if that starts after they have asked.
+    async fn remote_read_index(&self) -> Option<u64> {
+        let asked_at = Instant::now();
+        let mut last = self.leaders_read_index.lock().await;
+        if let Some((started_at, index)) = *last
+            && started_at > asked_at
+        {
+            return Some(index);
+        }
+
+        let started_at = Instant::now();
+        let mut leader = RaftServiceClient::new(self.leader_channel()?);
+        let index = leader.read_index(ReadIndexRequest {}).await.ok()?.into_inner().index;
+        *last = Some((started_at, index));
+        Some(index)
+    }
+
     async fn try_read_barrier(&self) -> Option<()> {
+        let mut status = self.handle.subscribe_status();
         let index = match self.leader_channel() {
             None => self.local_read_index().await.ok()?,
-            Some(leader) => {
-                try_call(ATTEMPT_TIMEOUT, RaftServiceClient::new(leader).read_index(ReadIndexRequest {}))
-                    .await?
-                    .index
-            }
+            // Cancel safe: the next caller asks again. A request to a dead leader must not hold up those to its successor.
+            Some(_) => tokio::select! {
+                index = timeout(ATTEMPT_TIMEOUT, self.remote_read_index()) => index.ok()??,
+                _ = status.changed() => return None,
+            },
         };
         timeout(ATTEMPT_TIMEOUT, self.handle.wait_applied(index)).await.ok()?;
 
