@@ -96,7 +96,7 @@ pub(crate) enum Command {
     /// Delete workloads or other objects
     #[command(visible_alias = "rm")]
     Delete(delete::Args),
-    /// Edit a workload's manifest in the default editor
+    /// Edit a workload or a namespace in the default editor
     Edit(edit::Args),
     /// Set the number of replicas of a workload
     Scale(scale::Args),

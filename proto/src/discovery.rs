@@ -9,6 +9,7 @@ use crate::internal::session_service_client::SessionServiceClient;
 use crate::internal::{AgentMessage, Hello, SchedulerMessage};
 use crate::status::{Reason, cause, is_distrust, leader_hint};
 use crate::tls::Credentials;
+use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -21,9 +22,6 @@ use tonic::{Status, Streaming};
 /// Minimum and maximum back-off between connection attempts.
 const BACKOFF_RANGE: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
 
-/// Maximum size of a gRPC message from a scheduler. It must fit a node's full assignment (everything that the
-/// node must run).
-const MESSAGE_MAX: usize = 64 << 20;
 /// Capacity of the queue of outgoing messages to the scheduler.
 const SEND_QUEUE_CAPACITY: usize = 64;
 
@@ -75,6 +73,11 @@ impl DiscoveryError {
     /// Whether the cluster is on hold, and so wants the node's assignment.
     pub fn is_on_hold(&self) -> bool {
         matches!(self, DiscoveryError::Refused { status, .. } if Reason::of(status) == Some(Reason::ClusterOnHold))
+    }
+
+    /// Whether the `Hello` was too large. It may have a large assignment only during a hold.
+    pub fn is_too_large(&self) -> bool {
+        matches!(self, DiscoveryError::Refused { status, .. } if status.code() == tonic::Code::OutOfRange)
     }
 
     /// The scheduler's message, if it refused the agent for a reason that only an operator can fix.
@@ -199,7 +202,7 @@ async fn request_session(
     limit: Duration,
 ) -> Result<LeaderSession, DiscoveryError> {
     let scheduler = scheduler.to_owned();
-    let mut client = SessionServiceClient::new(channel).max_decoding_message_size(MESSAGE_MAX);
+    let mut client = SessionServiceClient::new(channel).max_decoding_message_size(STATE_MESSAGE_BYTES_MAX);
     let (sender, outgoing) = mpsc::channel(SEND_QUEUE_CAPACITY);
     // Cannot fail: the queue is empty and its receiver is still in scope.
     let _ = sender.try_send(AgentMessage { message: Some(Message::Hello(hello.clone())) });

@@ -1,4 +1,5 @@
-//! A cache of gRPC channels to node agents, created on first use.
+//! gRPC channels to node agents. Short calls share one connection per node. A stream whose pace a user sets gets its
+//! own, because an unread stream holds a part of its connection's HTTP/2 window.
 
 use dray_model::ids::NodeName;
 use dray_proto::connect::ExpectedPeer;
@@ -14,6 +15,9 @@ use tonic::transport::Channel;
 
 /// Maximum size in bytes of a gRPC message to or from a node agent.
 pub const AGENT_MESSAGE_BYTES_MAX: usize = 16 << 20;
+
+/// How much of an unread stream a scheduler buffers. Enough for 1 GB/s at a round trip of 1 ms.
+const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 
 /// Cached gRPC channels to node agents, keyed by node name and address.
 #[derive(Debug, Clone)]
@@ -41,7 +45,7 @@ impl AgentChannels {
         self.channel(node, address).map(peer)
     }
 
-    /// Returns a `NodeImageService` client for the agent of `node` at `address`.
+    /// Returns a `NodeImageService` client for the agent of `node` at `address`, with a connection of its own.
     ///
     /// # Errors
     /// Fails if the TLS certificates are invalid.
@@ -50,7 +54,7 @@ impl AgentChannels {
         node: &NodeName,
         address: SocketAddr,
     ) -> Result<NodeImageServiceClient<Channel>, Status> {
-        Ok(NodeImageServiceClient::new(self.channel(node, address)?)
+        Ok(NodeImageServiceClient::new(self.dedicated_channel(node, address)?)
             .max_decoding_message_size(AGENT_MESSAGE_BYTES_MAX))
     }
 
@@ -63,10 +67,35 @@ impl AgentChannels {
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
         }
-        let expected_peer = ExpectedPeer::Exactly(Peer::Node(node.clone()));
-        let failed = |e| Status::internal(format!("failed to create a channel to the agent on {node}: {e}"));
-        let channel = self.credentials.channel_to(&address.to_string(), expected_peer).map_err(failed)?;
+        let channel = self.dedicated_channel(node, address)?;
         Ok(channels.entry(key).or_insert(channel).clone())
+    }
+
+    /// Returns a channel for one stream. It connects on first use.
+    ///
+    /// # Errors
+    /// Fails if the TLS certificates are invalid.
+    pub fn dedicated_channel(&self, node: &NodeName, address: SocketAddr) -> Result<Channel, Status> {
+        let expected_peer = ExpectedPeer::Exactly(Peer::Node(node.clone()));
+        self.credentials
+            .channel_with(&address.to_string(), expected_peer, |endpoint| {
+                endpoint.initial_stream_window_size(STREAM_WINDOW_BYTES)
+            })
+            .map_err(|error| {
+                Status::internal(format!("failed to create a channel to the agent on {node}: {error}"))
+            })
+    }
+
+    /// Like [`AgentChannels::peer_client`], with a connection of its own.
+    ///
+    /// # Errors
+    /// Fails if the TLS certificates are invalid.
+    pub fn stream_client(
+        &self,
+        node: &NodeName,
+        address: SocketAddr,
+    ) -> Result<PeerServiceClient<Channel>, Status> {
+        self.dedicated_channel(node, address).map(peer)
     }
 }
 

@@ -44,31 +44,31 @@ mod users;
 mod volumes;
 mod watch;
 mod workloads;
+mod write;
 
 use crate::agents::AgentChannels;
 use crate::audit::AuditLog;
 use crate::auth::nodes_only;
 use crate::caller::Caller;
 use crate::cluster::Cluster;
-use crate::raft::error::ProposeError;
+use crate::share::Turn;
 use crate::transfers::ProgressTracker;
-use access::{PerUser, objects_of};
-use dray_linux::clock::unix_ms;
+use access::PerUser;
 use dray_proto::internal::access_service_server::AccessServiceServer;
 use dray_proto::internal::node_secret_service_server::NodeSecretServiceServer;
 use dray_proto::internal::shutdown_service_server::ShutdownServiceServer;
 use dray_proto::tls::Credentials;
 use dray_proto::v1 as wire;
-use scheduler_core::{Command, Op, Reply, State};
+use scheduler_core::State;
 use std::sync::Arc;
+use std::time::Duration;
 use tonic::Status;
 use tonic::service::RoutesBuilder;
 use tonic::service::interceptor::InterceptedService;
+use write::WriteOptions;
 
 /// Maximum size of an API request: the largest manifests, and the fields around them.
-const REQUEST_BYTES_MAX: usize = dray_api::manifest::TEXT_BYTES_MAX + SHORT_REQUEST_BYTES_MAX;
-/// Maximum size of a request ID, which every scheduler remembers.
-const REQUEST_ID_BYTES_MAX: usize = 128;
+pub const REQUEST_BYTES_MAX: usize = dray_api::manifest::TEXT_BYTES_MAX + SHORT_REQUEST_BYTES_MAX;
 /// Maximum size of a request that carries only an object name.
 pub const SHORT_REQUEST_BYTES_MAX: usize = 16 << 10;
 
@@ -170,62 +170,33 @@ impl Api {
         Ok(())
     }
 
-    /// Proposes `op` to Raft, and returns the resulting state and the reply. With `validate_only`, applies it to a
-    /// snapshot instead.
-    async fn write(&self, op: Op, options: WriteOptions) -> Result<(State, Reply), Status> {
-        options.check()?;
-        self.authorize(&objects_of(&op), options.detail()).await?;
-        Ok(self.write_checked(op, options).await?)
+    /// Waits for the caller's turn; see [`crate::share`].
+    async fn turn(&self) -> Option<Turn> {
+        self.caller.as_ref()?.turn(Duration::ZERO).await
     }
 
-    /// Like [`Api::write`], for a caller that has checked the options, has authorized the write, and inspects a refusal.
-    /// Authorizing has passed a read barrier, so a dry run needs no other.
-    async fn write_checked(&self, op: Op, options: WriteOptions) -> Result<(State, Reply), ProposeError> {
-        if options.validate_only {
-            return dry_run(self.stale_snapshot(), op);
+    /// Waits until the caller may cause work elsewhere.
+    async fn charge(&self, cost: Duration) {
+        if let Some(caller) = &self.caller {
+            caller.turn(cost).await;
         }
-        // A user can't use up the request IDs of others.
-        let request_id = match self.user() {
-            Some(user) if !options.request_id.is_empty() => format!("{user}/{}", options.request_id),
-            _ => self.cluster.new_request_id(),
-        };
-        let reply = self.cluster.propose(op, request_id, self.user()).await?;
-        Ok((self.stale_snapshot(), reply))
     }
-}
 
-/// Applies `op` to a snapshot of the cluster state, bypassing Raft.
-fn dry_run(mut state: State, op: Op) -> Result<(State, Reply), ProposeError> {
-    let next = state.applied() + 1;
-    let result = scheduler_core::apply(&mut state, next, &Command::new(unix_ms(), op)).result;
-    Ok((state, result.map_err(|refusal| ProposeError::Refused(refusal.into()))?))
-}
-
-/// Options common to all mutating requests.
-#[derive(Clone, Default)]
-struct WriteOptions {
-    request_id: String,
-    validate_only: bool,
-}
-
-impl WriteOptions {
-    fn check(&self) -> Result<(), Status> {
-        if self.request_id.len() > REQUEST_ID_BYTES_MAX {
-            return Err(error::invalid(
-                "request_id",
-                format!("must be at most {REQUEST_ID_BYTES_MAX} bytes"),
-            ));
+    /// Runs `work` in the caller's turn. Unless it is known to be short, it gets a thread, so that it stalls no other call.
+    async fn compute<T: Send + 'static>(
+        &self,
+        input_bytes: u64,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let turn = self.turn().await;
+        if turn.is_none() && input_bytes <= SHORT_REQUEST_BYTES_MAX as u64 {
+            return Ok(work());
         }
-        Ok(())
-    }
 
-    /// Returns what an audit entry says about these options.
-    fn detail(&self) -> &'static str {
-        if self.validate_only { "dry run" } else { "" }
-    }
-
-    /// Returns the options of a request that has no ID, because repeating it does no harm.
-    fn idempotent(validate_only: bool) -> WriteOptions {
-        WriteOptions { request_id: String::new(), validate_only }
+        let done = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            work()
+        });
+        done.await.map_err(|_| Status::internal("failed to process the request"))
     }
 }

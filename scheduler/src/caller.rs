@@ -7,9 +7,10 @@ use crate::audit::{AuditLog, Entry, Quota};
 use crate::auth::denied;
 use crate::auth::user::{Credential, Identity};
 use crate::cluster::Cluster;
+use crate::share::{Share, Turn};
 use dray_api::access::Right;
 use dray_model::event::shorten;
-use dray_model::object::user::Role;
+use dray_model::object::user::{Role, RoleBinding};
 use dray_proto::status::Reason;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -34,6 +35,8 @@ pub struct Caller {
     log: AuditLog,
     claim: Claim,
     identity: Identity,
+    /// `None` until the call is admitted.
+    share: Option<Share>,
     is_confirmed: AtomicBool,
     is_audited: AtomicBool,
 }
@@ -46,15 +49,44 @@ pub struct Claim {
     /// The call's name, or an empty string for a request that is no call, such as one for the OpenAPI file.
     pub call: &'static str,
     pub right: Right,
+    /// Whether the request has [`dray_api::access::WITHOUT_ADMIN_HEADER`].
+    pub is_without_admin: bool,
 }
 
 impl Caller {
     /// # Errors
     /// `UNAUTHENTICATED` if this scheduler's state doesn't accept the credential.
     pub fn authenticate(cluster: &Cluster, log: &AuditLog, claim: Claim) -> Result<Caller, Status> {
-        let identity = identify(cluster, &claim.credential)?;
+        let mut identity = identify(cluster, &claim.credential)?;
+        if claim.is_without_admin {
+            identity.spec.roles = identity
+                .spec
+                .roles
+                .into_iter()
+                .map(|binding| RoleBinding { role: binding.role.min(Role::Operator), ..binding })
+                .collect();
+        }
+
         let (is_confirmed, is_audited) = Default::default();
-        Ok(Caller { cluster: cluster.clone(), log: log.clone(), claim, identity, is_confirmed, is_audited })
+        Ok(Caller {
+            cluster: cluster.clone(),
+            log: log.clone(),
+            claim,
+            identity,
+            share: None,
+            is_confirmed,
+            is_audited,
+        })
+    }
+
+    #[must_use]
+    pub fn with_share(self, share: Share) -> Caller {
+        Caller { share: Some(share), ..self }
+    }
+
+    /// See [`Share::turn`].
+    pub async fn turn(&self, extra_cost: Duration) -> Option<Turn> {
+        self.share.as_ref()?.turn(extra_cost).await
     }
 
     pub fn identity(&self) -> &Identity {
@@ -87,6 +119,11 @@ impl Caller {
             _ => right.to_string(),
         };
         let name = &self.identity.name;
+        if self.claim.is_without_admin && right.role() == Some(Role::Admin) {
+            return Err(denied(format!(
+                "a link of `clusterctl ui` may not {action}, which requires {needed}; use the command line"
+            )));
+        }
         Err(denied(format!(
             "user {name} may not {action}: that requires {needed}; see `clusterctl auth whoami`"
         )))

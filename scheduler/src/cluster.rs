@@ -8,8 +8,8 @@ use crate::config::{Config, Timing};
 use crate::raft::error::{ProposeError, ReadError};
 use crate::raft::host::RaftHandle;
 use crate::raft::peers::Peers;
-use crate::raft::transport::FRAME_BYTES_MAX;
 use crate::vault::Vault;
+use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
 use dray_model::{LogMismatch, NodeName};
 use dray_proto::internal::raft_service_client::RaftServiceClient;
 use dray_proto::internal::{ProposeRequest, RaftStatusRequest, ReadIndexRequest, VoterStatus};
@@ -360,8 +360,8 @@ impl Cluster {
 
     async fn forward(&self, leader: Channel, command: &Command) -> Result<AppliedProposal, ProposeError> {
         let request = ProposeRequest { command: encode_command(command)?.into() };
-        // A transaction's reply has the previous spec of each workload.
-        let mut leader = RaftServiceClient::new(leader).max_decoding_message_size(FRAME_BYTES_MAX);
+        // A transaction's reply has the warnings of each workload.
+        let mut leader = RaftServiceClient::new(leader).max_decoding_message_size(STATE_MESSAGE_BYTES_MAX);
         let response = timeout(ATTEMPT_TIMEOUT, leader.propose(request)).await;
         let response =
             response.map_err(|_| ProposeError::Unknown)?.map_err(classify_forward_error)?.into_inner();

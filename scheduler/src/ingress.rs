@@ -14,10 +14,11 @@ mod routes;
 
 use crate::agents::AgentChannels;
 use crate::cluster::Cluster;
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use caddy::{Caddy, VALIDATED_PEM};
 use dray_model::event::EventLevel;
 use dray_model::ingress::{self, CADDYFILE_KEY, HostStatus, ROUTES_DIR, TlsMode, covers};
+use dray_model::namespace::NamespaceSpec;
 use dray_model::object::StatusEntry;
 use dray_model::secret::{PutMode, SecretEntries, SecretId, SecretKind};
 use routes::{Pem, Routes};
@@ -33,6 +34,9 @@ use tokio::time::{Instant, sleep};
 const CHECK_INTERVAL: Duration = Duration::from_millis(300);
 /// The longest time between two looks at the certificates.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Every namespace sees this, and Caddy's own message may quote a key.
+const INVALID_OPTIONS: &str = "the ingress's options are invalid; see `clusterctl get events -n dray-system`";
 
 /// What configuring the ingress needs.
 #[derive(Debug, Clone)]
@@ -147,6 +151,15 @@ impl IngressController {
             "the certificate in {id} is for {}",
             names.join(", ")
         );
+        // The certificate would keep other namespaces from obtaining their own.
+        if let Some(NamespaceSpec { policy, .. }) = state.namespace_spec(site.namespace)
+            && policy.allows_host(site.host)
+            && let Some(foreign) = names.iter().find(|name| name.contains('.') && !policy.allows_host(name))
+        {
+            bail!(
+                "the certificate in {id} is also for {foreign}, which is outside the namespace's `policy.domains`"
+            );
+        }
         // The name sorts before the Caddyfile's, so that the agent writes the file first.
         let name = format!("0-{:016x}.pem", site.inputs());
         Ok((site.render(&format!("{ROUTES_DIR}/{name}")), Some((name, content))))
@@ -169,8 +182,7 @@ impl IngressController {
         for site in &sites {
             let (old, certificate) = (site.status().cloned().unwrap_or_default(), served.remove(site.host));
             let error = errors.get(&site.section()).cloned();
-            let error =
-                error.or_else(|| Some(format!("the ingress's options: {}", errors.get(caddyfile::OPTIONS)?)));
+            let error = error.or_else(|| errors.get(caddyfile::OPTIONS).map(|_| INVALID_OPTIONS.into()));
             let is_current = error.is_some()
                 || self
                     .render(state, site)
@@ -186,7 +198,10 @@ impl IngressController {
                 let problem = |status: &HostStatus| status.error.clone().or(status.certificate_error.clone());
                 warning = problem(&new)
                     .filter(|_| problem(&old).is_none())
-                    .map(|why| format!("{}: {why}", site.host))
+                    .map(|why| match errors.get(caddyfile::OPTIONS) {
+                        Some(cause) => format!("the ingress's options: {cause}"),
+                        None => format!("{}: {why}", site.host),
+                    })
                     .or(warning);
                 entries.insert(site.host.into(), Some(StatusEntry::Host(new)));
             }

@@ -69,6 +69,7 @@ pub mod schedulers;
 pub mod server;
 pub mod session;
 pub mod session_registry;
+pub mod share;
 pub mod state_backup;
 pub mod telemetry;
 pub mod transfers;

@@ -6,8 +6,8 @@ use crate::cluster::{Cluster, RpcResult};
 use crate::membership::removal;
 use crate::raft::error::ProposeError;
 use crate::raft::host::RaftHandle;
-use crate::raft::transport::FRAME_BYTES_MAX;
 use crate::transfers::{ProgressTracker, stream_to_follower};
+use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
 use dray_proto::internal::raft_service_server::{self, RaftServiceServer};
 use dray_proto::internal::{
     InitializeRequest, InitializeResponse, NodeUsageReport, ProposeRequest, ProposeResponse, RaftFrame,
@@ -37,7 +37,7 @@ impl RaftService {
     /// schedulers before reading their messages.
     pub fn server(self) -> InterceptedService<RaftServiceServer<RaftService>, RaftService> {
         InterceptedService::new(
-            RaftServiceServer::new(self.clone()).max_decoding_message_size(FRAME_BYTES_MAX),
+            RaftServiceServer::new(self.clone()).max_decoding_message_size(STATE_MESSAGE_BYTES_MAX),
             self,
         )
     }

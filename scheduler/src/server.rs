@@ -86,7 +86,7 @@ impl Services {
             transfers: transfers(),
             relays: Default::default(),
         };
-        builder.add_service(InterceptedService::new(sessions.server(), nodes_only));
+        builder.add_service(InterceptedService::new(sessions, nodes_only));
         builder.add_service(
             RaftService { cluster: cluster(), transfers: transfers(), audit: self.audit.clone() }.server(),
         );

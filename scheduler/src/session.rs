@@ -18,6 +18,7 @@ use crate::transfers::ProgressTracker;
 use crate::trust::Renewer;
 use crate::upgrade::{ProtocolRange, check_agent};
 use attached::ActiveSession;
+use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
 use dray_model::node::NodeInfo;
 use dray_model::volume::StoredVolume;
 use dray_model::{NodeName, VolumeDir};
@@ -32,13 +33,18 @@ use scheduler_core::apply::plan_record_volumes;
 use scheduler_core::state::HeldNode;
 use scheduler_core::{ClusterVersion, Command, Op, Reply, State};
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
+use tonic::body::Body;
+use tonic::codegen::{BoxFuture, Service, http};
+use tonic::server::NamedService;
 use tonic::{Request, Response, Status, Streaming};
 use wire::agent_message::Message::Hello;
 use wire::scheduler_message::Message;
@@ -70,9 +76,11 @@ pub struct SessionService {
 }
 
 impl SessionService {
-    /// Returns the tonic server for the `AgentSession` gRPC service.
-    pub fn server(self) -> SessionServiceServer<SessionService> {
-        SessionServiceServer::new(self).max_decoding_message_size(SESSION_MESSAGE_BYTES_MAX)
+    /// Returns the tonic server for one call. During a hold, an agent sends its whole assignment.
+    fn server(&self) -> SessionServiceServer<SessionService> {
+        let is_on_hold = self.cluster.handle().view(|state| state.identity().is_on_hold());
+        let limit = if is_on_hold { STATE_MESSAGE_BYTES_MAX } else { SESSION_MESSAGE_BYTES_MAX };
+        SessionServiceServer::new(self.clone()).max_decoding_message_size(limit)
     }
 
     /// Fails unless this scheduler is the Raft leader. Waits briefly for an ongoing election, so that
@@ -154,6 +162,24 @@ impl SessionService {
     }
 }
 
+impl NamedService for SessionService {
+    const NAME: &'static str = session_service_server::SERVICE_NAME;
+}
+
+impl Service<http::Request<Body>> for SessionService {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Self::Response, Infallible>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        self.server().call(request)
+    }
+}
+
 /// The result of registering a node.
 struct Attachment {
     session: u64,
@@ -228,8 +254,12 @@ fn parse_volumes(all: BTreeMap<String, wire::VolumeOnDisk>) -> BTreeMap<VolumeDi
     all.into_iter().filter_map(parse).collect()
 }
 
-fn assignment_bytes(hello: &wire::Hello) -> usize {
-    hello.assignment.as_ref().map_or(0, wire::Assignment::encoded_len)
+/// Returns the size of what a `Hello` says about the node itself. The rest grows with its tasks.
+fn description_bytes(hello: &wire::Hello) -> usize {
+    let volumes = wire::Hello { volumes: hello.volumes.clone(), ..Default::default() };
+    hello.encoded_len()
+        - volumes.encoded_len()
+        - hello.assignment.as_ref().map_or(0, wire::Assignment::encoded_len)
 }
 
 async fn hello(messages: &mut Streaming<wire::AgentMessage>) -> Result<wire::Hello, Status> {
@@ -237,7 +267,7 @@ async fn hello(messages: &mut Streaming<wire::AgentMessage>) -> Result<wire::Hel
     let first = first
         .map_err(|_| Status::deadline_exceeded("timed out waiting for the agent to describe its node"))??;
     match first.and_then(|first| first.message) {
-        Some(Hello(hello)) if hello.encoded_len() > HELLO_BYTES_MAX + assignment_bytes(&hello) => {
+        Some(Hello(hello)) if description_bytes(&hello) > HELLO_BYTES_MAX => {
             Err(ValidationError::field("hello", format!("exceeds {HELLO_BYTES_MAX} bytes")).into())
         }
         Some(Hello(hello)) => Ok(hello),

@@ -264,7 +264,11 @@ fn change(result: &Applied) -> Change {
 
 fn report_object(result: &ObjectResult, dry_run: bool, out: &mut Printer) -> std::io::Result<()> {
     let (change, dry) = (enum_name::change(result.change()), dry_suffix(dry_run));
-    out.line(format_args!("{}/{} {change}{dry}", result.kind, result.name))
+    let fields = match &result.changed_fields[..] {
+        [] => String::new(),
+        fields => format!(": {}", fields.join(", ")),
+    };
+    out.line(format_args!("{}/{} {change}{dry}{fields}", result.kind, result.name))
 }
 
 fn report(args: &Args, response: &ApplyWorkloadResponse, out: &mut Printer) -> anyhow::Result<()> {

@@ -317,7 +317,9 @@ pub(super) async fn wait_until_deleted(
         loop {
             match object::get(client, target.kind, name).await {
                 Ok(Object::Workload(new)) if !object::workload_status(&new).deleting => break,
-                Ok(Object::Namespace(new)) if !new.status.unwrap_or_default().deleting => break,
+                Ok(Object::Namespace(new)) if !new.status.as_ref().is_some_and(|status| status.deleting) => {
+                    break;
+                }
                 Ok(Object::Node(node)) if !node.deleting => {
                     anyhow::bail!("node/{name} has rejoined the cluster")
                 }

@@ -1,14 +1,15 @@
-//! `edit`: opens a workload's manifest in an editor and applies the saved result.
+//! `edit`: opens the manifest of a workload or a namespace in an editor and applies the saved result.
 
-use super::{EXIT_INTERRUPTED, apply, workloads};
+use super::{EXIT_INTERRUPTED, apply};
 use crate::connection::{Connection, variable};
 use crate::error::bail_usage;
+use crate::object::{ObjectKind, ObjectSelection};
 use crate::output::{Printer, yaml};
 use crate::wait::{WaitFlags, WaitGoal, unless_interrupted, wait_until_ready};
 use anyhow::{Context, ensure};
 use dray_api::json::Json;
 use dray_model::namespace;
-use dray_proto::v1::Workload;
+use dray_proto::v1::{Namespace, Workload};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -19,6 +20,9 @@ Examples:
   # Edit a workload
   clusterctl edit redis
 
+  # Change a namespace's policy
+  clusterctl edit namespace shop
+
   # Use a different editor
   EDITOR='code --wait' clusterctl edit workload/redis
 
@@ -28,8 +32,8 @@ workload was modified in the meantime, nothing is applied and your changes are s
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// Workload to edit
-    #[arg(required = true, num_args = 1..=2, value_name = "WORKLOAD")]
+    /// Workload to edit, or `namespace NAME`
+    #[arg(required = true, num_args = 1..=2, value_name = "OBJECT")]
     target: Vec<String>,
     #[command(flatten)]
     wait: WaitFlags,
@@ -37,13 +41,23 @@ pub(crate) struct Args {
 
 /// Runs `clusterctl edit`.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let [name] = &workloads(&args.target, connection.namespace(), "edited")?[..] else {
-        bail_usage!("only one workload can be edited at a time");
+    let ObjectSelection { kind, names } =
+        ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &args.target, connection.namespace())?;
+    if ![ObjectKind::Workload, ObjectKind::Namespace].contains(&kind) {
+        bail_usage!("only workloads and namespaces can be edited, not objects of kind {}", kind.singular());
+    }
+    let [name] = &names[..] else {
+        bail_usage!("only one {} can be edited at a time", kind.singular());
     };
+
     // The name may be in another namespace than the current one, and its manifest must be applied there.
     let connection = &Connection { namespace: Some(namespace::of(name).into()), ..connection.clone() };
-    // The manifest includes the workload's etag, which lets `apply` detect concurrent changes.
-    let before = yaml(&Json::of(&connection.client()?.get::<Workload>(name).await?).for_people())?;
+    // The manifest includes the object's etag, which lets `apply` detect concurrent changes.
+    let object = match kind {
+        ObjectKind::Namespace => Json::of(&connection.client()?.get::<Namespace>(name).await?),
+        _ => Json::of(&connection.client()?.get::<Workload>(name).await?),
+    };
+    let before = yaml(&object.for_people())?;
     let path = write_temp_manifest(name, &before)?;
     let edited = open_editor(&path).await;
     let after =
@@ -51,7 +65,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     if after == before || after.trim().is_empty() {
         std::fs::remove_file(&path)?;
         edited?;
-        out.line(format_args!("workload/{name} unchanged"))?;
+        out.line(format_args!("{}/{name} unchanged", kind.singular()))?;
         return Ok(ExitCode::SUCCESS);
     }
     let applied = match edited {
@@ -67,7 +81,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         )),
     }
     let code = applied?;
-    if !args.wait.is_enabled() {
+    if !args.wait.is_enabled() || kind == ObjectKind::Namespace {
         return Ok(code);
     }
     let client = connection.client()?;

@@ -24,6 +24,9 @@ Examples:
   # Raise one limit and lift another
   clusterctl namespace set shop --memory 32Gi --cpu none
 
+  # Let the namespace's operators publish ports and use a domain, or isolate it
+  clusterctl edit namespace shop
+
   # Show what each namespace requests, and its quota
   clusterctl namespace list
 

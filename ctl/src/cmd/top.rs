@@ -85,7 +85,8 @@ pub(crate) async fn run(
 }
 
 fn row(process: ContainerProcess) -> Vec<String> {
-    let ContainerProcess { pid, parent, uid, state, threads, cpu_time, resident_bytes, command } = process;
+    let ContainerProcess { pid, parent, uid, state, threads, cpu_time, resident_bytes, command, .. } =
+        process;
     let [pid, parent, uid] = [pid, parent, uid].map(|id| id.to_string());
     vec![pid, parent, uid, state, threads.to_string(), span(cpu_time.ms()), bytes(resident_bytes), command]
 }

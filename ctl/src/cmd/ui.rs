@@ -9,9 +9,10 @@ use crate::output::Printer;
 use anyhow::{Context as _, Result, anyhow};
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::header::AUTHORIZATION;
+use axum::http::header::{AUTHORIZATION, HeaderValue};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
+use dray_api::access::WITHOUT_ADMIN_HEADER;
 use dray_client::Client;
 use dray_proto::status::Reason;
 use dray_proto::v1::GetIdentityRequest;
@@ -36,7 +37,7 @@ Examples:
   # On a machine without a browser, for `ssh -L 7070:localhost:7070`
   clusterctl ui --port 7070 --no-browser
 
-The link logs in as you, until the command ends. Press Ctrl-C to stop it. The schedulers also serve the
+The link logs in as you, without the rights of an admin, until the command ends. Press Ctrl-C to stop it. The schedulers also serve the
 console, to anybody with a token: see docs/console.md.";
 
 #[derive(Debug, clap::Args)]
@@ -93,7 +94,8 @@ fn new_token() -> String {
 
 fn router(client: Client, token: watch::Receiver<String>) -> Router {
     let (client, mut current) = (Arc::new(client), token.clone());
-    let forward = async move |request: Request| {
+    let forward = async move |mut request: Request| {
+        request.headers_mut().insert(WITHOUT_ADMIN_HEADER, HeaderValue::from_static("1"));
         current.mark_unchanged();
         // A call ends together with the token that has started it.
         let expired = async move { drop(current.changed().await) };

@@ -456,8 +456,12 @@ fn namespace_shows_requests_and_quota() {
     let requested = wire::ResourceAmounts { cpu_millis: 500, memory_bytes: 64 << 20, ..Default::default() };
     let namespace = Object::Namespace(wire::Namespace {
         metadata: Some(wire::Metadata { name: "shop".into(), ..Default::default() }),
-        spec: Some(wire::NamespaceSpec { quota: Some(quota) }),
-        status: Some(wire::NamespaceStatus { workloads: 3, requested: Some(requested), deleting: false }),
+        spec: Some(wire::NamespaceSpec { quota: Some(quota), ..Default::default() }),
+        status: Some(wire::NamespaceStatus {
+            workloads: 3,
+            requested: Some(requested),
+            ..Default::default()
+        }),
     });
     assert_eq!(namespace.cells(NOW_MS).0[..5], ["shop", "Active", "3", "500m/2", "64Mi"]);
 }

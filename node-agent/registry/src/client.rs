@@ -8,7 +8,8 @@ use reqwest::{Method, Proxy, RequestBuilder, Response, StatusCode, Url};
 
 use crate::error::RegistryError;
 use crate::login::{AuthChallenge, Login, RequestAuth};
-use crate::{redirect, retry, tls};
+use crate::redirect::RedirectingClient;
+use crate::{retry, tls};
 
 /// Docker Hub's host name in image references. Its registry and search APIs are served by other hosts.
 pub(crate) const DOCKER_HUB: &str = "docker.io";
@@ -27,6 +28,8 @@ pub struct RegistrySettings {
     pub plain_http: bool,
     /// URL of an HTTP proxy. If empty, `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY` apply.
     pub proxy: String,
+    /// Whether to refuse a redirect or a token server on another port than the default of HTTPS.
+    pub default_port_only: bool,
 }
 
 /// A callback that notifies the user of a delay, such as a retry.
@@ -35,7 +38,7 @@ pub type RetryNotifier = Arc<dyn Fn(String) + Send + Sync>;
 /// A client for one OCI registry.
 pub struct RegistryClient {
     settings: RegistrySettings,
-    http: reqwest::Client,
+    http: RedirectingClient,
     base: Url,
     /// The scope requested for the registry's bearer tokens, such as `repository:library/redis:pull`.
     scope: String,
@@ -82,7 +85,8 @@ impl RegistryClient {
             http = http.proxy(Proxy::all(&settings.proxy).map_err(unusable)?);
         }
         let (scope, auth) = (String::new(), Mutex::new(RequestAuth::Anonymous));
-        Ok(RegistryClient { settings, http: http.build()?, base, scope, auth, notify })
+        let http = RedirectingClient { inner: http.build()?, default_port_only: settings.default_port_only };
+        Ok(RegistryClient { settings, http, base, scope, auth, notify })
     }
 
     /// Returns a client with pull access to a repository, such as `library/redis`.
@@ -159,7 +163,7 @@ impl RegistryClient {
         url: &Url,
         complete: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<Response, RegistryError> {
-        let request = || complete(self.http.request(method.clone(), url.clone()));
+        let request = || complete(self.http.inner.request(method.clone(), url.clone()));
         let response = self.send_once(url, request()).await?;
         // Never send credentials to a host that the registry redirected to.
         let needs_auth =
@@ -176,11 +180,9 @@ impl RegistryClient {
     async fn send_once(&self, url: &Url, request: RequestBuilder) -> Result<Response, RegistryError> {
         let auth = if self.is_registry_origin(url) { self.auth() } else { RequestAuth::Anonymous };
         let request = auth.add_to(request).build()?;
-        let response = with_timeout(
-            request.timeout().copied().unwrap_or(RESPONSE_TIMEOUT),
-            redirect::follow(&self.http, request),
-        )
-        .await?;
+        let response =
+            with_timeout(request.timeout().copied().unwrap_or(RESPONSE_TIMEOUT), self.http.follow(request))
+                .await?;
         // The registry itself authorized the request, so a presigned URL may have expired. A retry gets a new
         // one.
         if response.status() == StatusCode::FORBIDDEN && !self.is_registry_origin(response.url()) {

@@ -35,9 +35,9 @@ pub(crate) async fn check_status(response: Response) -> Result<Response, Registr
 
 pub(crate) async fn with_timeout<T>(
     limit: Duration,
-    work: impl Future<Output = reqwest::Result<T>>,
+    work: impl Future<Output = Result<T, impl Into<RegistryError>>>,
 ) -> Result<T, RegistryError> {
-    Ok(tokio::time::timeout(limit, work).await.map_err(|_| RegistryError::timed_out(limit))??)
+    tokio::time::timeout(limit, work).await.map_err(|_| RegistryError::timed_out(limit))?.map_err(Into::into)
 }
 
 /// Timeout between two chunks of a response body.

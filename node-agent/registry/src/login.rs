@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::error::RegistryError;
 use crate::http::{RESPONSE_TIMEOUT, body, check_status, with_timeout};
+use crate::redirect::RedirectingClient;
 
 /// Registry credentials. Deliberately not `Debug`, so that they can't end up in a log.
 #[derive(Clone)]
@@ -73,16 +74,14 @@ impl AuthChallenge {
     /// need a token, which is issued anonymously.
     pub(crate) async fn authenticate(
         self,
-        http: &reqwest::Client,
+        http: &RedirectingClient,
         login: Option<&Login>,
     ) -> Result<RequestAuth, RegistryError> {
         let password = login.cloned().map_or(RequestAuth::Anonymous, RequestAuth::Basic);
         let AuthChallenge::Bearer(url) = self else { return Ok(password) };
-        let token_response = with_timeout(
-            RESPONSE_TIMEOUT,
-            crate::redirect::follow(http, password.add_to(http.get(url)).build()?),
-        )
-        .await?;
+        let token_response =
+            with_timeout(RESPONSE_TIMEOUT, http.follow(password.add_to(http.inner.get(url)).build()?))
+                .await?;
         let token_response: Value =
             serde_json::from_slice(&body(check_status(token_response).await?).await?)?;
         let token = ["token", "access_token"]

@@ -4,24 +4,49 @@
 use reqwest::header::{AUTHORIZATION, LOCATION};
 use reqwest::{Client, Request, Response};
 
+use crate::error::RegistryError;
+
 const MAX_REDIRECTS: usize = 10;
 
-/// Sends a request and follows redirects, permanently dropping the `Authorization` header once the origin
-/// changes. `http` must have its own redirect handling disabled.
-pub(crate) async fn follow(http: &Client, mut request: Request) -> reqwest::Result<Response> {
-    for _ in 0..MAX_REDIRECTS {
-        let again = request.try_clone();
-        let response = http.execute(request).await?;
-        let location = response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
-        let next = location.and_then(|location| response.url().join(location.to_str().ok()?).ok());
-        let Some((again, next)) = again.zip(next) else { return Ok(response) };
-        request = again;
-        if next.origin() != request.url().origin() {
-            request.headers_mut().remove(AUTHORIZATION);
+/// An HTTP client that goes where a registry sends it.
+pub(crate) struct RedirectingClient {
+    /// Must have its own redirect handling disabled.
+    pub(crate) inner: Client,
+    pub(crate) default_port_only: bool,
+}
+
+impl RedirectingClient {
+    /// Sends a request and follows redirects, permanently dropping the `Authorization` header once the origin
+    /// changes.
+    pub(crate) async fn follow(&self, mut request: Request) -> Result<Response, RegistryError> {
+        for _ in 0..MAX_REDIRECTS {
+            let again = request.try_clone();
+            let response = self.execute(request).await?;
+
+            let location = response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
+            let next = location.and_then(|location| response.url().join(location.to_str().ok()?).ok());
+            let Some((again, next)) = again.zip(next) else { return Ok(response) };
+
+            request = again;
+            if next.origin() != request.url().origin() {
+                request.headers_mut().remove(AUTHORIZATION);
+            }
+            *request.url_mut() = next;
         }
-        *request.url_mut() = next;
+        self.execute(request).await
     }
-    http.execute(request).await
+
+    async fn execute(&self, request: Request) -> Result<Response, RegistryError> {
+        if self.default_port_only
+            && let Some(port) = request.url().port()
+        {
+            return Err(RegistryError::Settings(format!(
+                "the registry refers to port {port}, which a namespace's operator can use only if an admin has run \
+                 `clusterctl registry login` for that registry"
+            )));
+        }
+        Ok(self.inner.execute(request).await?)
+    }
 }
 
 #[cfg(test)]
@@ -30,6 +55,20 @@ mod tests {
     use std::net::TcpListener;
 
     use super::*;
+
+    fn client() -> Client {
+        let http = Client::builder().tls_backend_preconfigured(crate::tls::config("").unwrap());
+        http.no_proxy().redirect(reqwest::redirect::Policy::none()).build().unwrap()
+    }
+
+    #[tokio::test]
+    async fn other_port_is_refused_without_connecting() {
+        let http = RedirectingClient { inner: client(), default_port_only: true };
+        let request = http.inner.get("https://localhost:1/").build().unwrap();
+
+        let error = http.follow(request).await.unwrap_err();
+        assert!(error.to_string().contains("refers to port 1"), "{error}");
+    }
 
     #[tokio::test]
     async fn credentials_stay_with_first_origin() {
@@ -45,10 +84,10 @@ mod tests {
                 (head.contains("hunter2"), head.contains("bytes=5-"))
             })
         });
-        let http = Client::builder().tls_backend_preconfigured(crate::tls::config("").unwrap());
-        let http = http.no_proxy().redirect(reqwest::redirect::Policy::none()).build().unwrap();
-        let request = http.get(first).bearer_auth("hunter2").header("range", "bytes=5-").build().unwrap();
-        assert_eq!(follow(&http, request).await.unwrap().status(), 200);
+        let http = RedirectingClient { inner: client(), default_port_only: false };
+        let request =
+            http.inner.get(first).bearer_auth("hunter2").header("range", "bytes=5-").build().unwrap();
+        assert_eq!(http.follow(request).await.unwrap().status(), 200);
         assert_eq!(servers.join().unwrap(), [(true, true), (true, true), (false, true), (false, true)]);
     }
 }

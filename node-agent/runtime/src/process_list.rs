@@ -30,6 +30,8 @@ pub struct ProcessInfo {
     pub resident_bytes: u64,
     /// The command line, truncated if long.
     pub command: String,
+    /// The name of the main thread, which starts as that of the executable.
+    pub program: String,
 }
 
 impl Cgroup {
@@ -88,6 +90,7 @@ fn read_process(process: &Process) -> Option<(i32, ProcessInfo)> {
         cpu_ms: (stat.utime + stat.stime) * 1000 / procfs::ticks_per_second(),
         resident_bytes: stat.rss * procfs::page_size(),
         command: if command.is_empty() { format!("[{}]", stat.comm) } else { command },
+        program: stat.comm,
     };
     Some((stat.ppid, facts))
 }

@@ -23,6 +23,7 @@ struct PullSpec {
     reference: ImageReference,
     platform: Platform,
     keys: Option<TrustedKeys>,
+    suggests_tags: bool,
 }
 
 /// Pulls and unpacks a container image.
@@ -73,7 +74,7 @@ impl PullSpec {
         let own = request.repositories.last().and_then(|own| own.registry.as_ref());
         let pem = own.map(|own| &own.keys_pem).filter(|pem| !pem.is_empty());
         let keys = pem.map(|pem| TrustedKeys::from_pem(pem)).transpose()?;
-        Ok(PullSpec { reference, platform, keys })
+        Ok(PullSpec { reference, platform, keys, suggests_tags: request.suggest_tags })
     }
 }
 
@@ -97,7 +98,7 @@ async fn resolve_first(
 /// Fetches and verifies the image's manifest and config. A missing required signature fails here, before any
 /// layer is downloaded.
 async fn resolve(repository: &Repository, wanted: &PullSpec) -> Result<(Image, ImageDocuments)> {
-    let named = fetch_manifest(repository, &wanted.reference).await?;
+    let named = fetch_manifest(repository, wanted).await?;
     let chosen = match named.manifest.select_platform(&wanted.platform)? {
         Some(entry) => repository.manifest(&entry.digest.to_string()).await?,
         None => named.clone(),
@@ -116,14 +117,15 @@ async fn resolve(repository: &Repository, wanted: &PullSpec) -> Result<(Image, I
     Ok((documents.image(wanted.reference.digest().unwrap_or(&chosen.digest))?, documents))
 }
 
-/// Fetches the manifest or index for a reference. If the tag is not found, the error suggests similar tags.
-async fn fetch_manifest(repository: &Repository, reference: &ImageReference) -> Result<FetchedManifest> {
+/// Fetches the manifest or index for a reference. If the tag is not found, the error may suggest similar tags.
+async fn fetch_manifest(repository: &Repository, wanted: &PullSpec) -> Result<FetchedManifest> {
+    let reference = &wanted.reference;
     if let Some(digest) = reference.digest() {
         return Ok(repository.manifest(&digest.to_string()).await?);
     }
     let tag = reference.tag().unwrap_or_default();
     let reply = match repository.manifest(tag).await {
-        Err(RegistryError::NotFound(reply)) => reply,
+        Err(RegistryError::NotFound(reply)) if wanted.suggests_tags => reply,
         fetched => return Ok(fetched?),
     };
     Err(match tokio::time::timeout(TAG_SUGGESTION_TIMEOUT, repository.tags()).await {

@@ -22,7 +22,7 @@ pub(crate) async fn check(settings: &v1::RegistrySettings) -> Result<v1::LoginRe
     if !settings.keys_pem.is_empty() {
         TrustedKeys::from_pem(&settings.keys_pem)?;
     }
-    let registry = client(settings, &ProgressTracker::default())?;
+    let registry = RegistryClient::new(client_settings(settings), Arc::new(drop))?;
     if settings.password.is_empty() {
         return Ok(v1::LoginRegistryResponse { auth_not_required: false });
     }
@@ -88,16 +88,19 @@ pub(crate) async fn push(
 
 /// Creates a client for the registry that hosts `repository`.
 pub(super) fn open(repository: &wire::Repository, progress: &ProgressTracker) -> Result<RegistryClient> {
-    client(repository.registry.as_ref().context("the request names no registry")?, progress)
+    let registry = repository.registry.as_ref().context("the request names no registry")?;
+    let settings =
+        RegistrySettings { default_port_only: repository.default_port_only, ..client_settings(registry) };
+
+    let progress = progress.clone();
+    Ok(RegistryClient::new(settings, Arc::new(move |text| progress.note(text)))?)
 }
 
-fn client(settings: &v1::RegistrySettings, progress: &ProgressTracker) -> Result<RegistryClient> {
+fn client_settings(settings: &v1::RegistrySettings) -> RegistrySettings {
     let v1::RegistrySettings { host, username, password, authorities_pem, plain_http, proxy, .. } =
         settings.clone();
     let login = (!password.is_empty()).then_some(Login { username, password });
-    let progress = progress.clone();
-    let notify = Arc::new(move |text| progress.note(text));
-    Ok(RegistryClient::new(RegistrySettings { host, login, authorities_pem, plain_http, proxy }, notify)?)
+    RegistrySettings { host, login, authorities_pem, plain_http, proxy, default_port_only: false }
 }
 
 /// Adds the registry host and a hint for the user to a registry error.

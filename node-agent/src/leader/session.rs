@@ -51,6 +51,7 @@ pub(crate) async fn run_sessions(agent: SessionContext, update: ReportSources) {
         let attached = attach(&agent, &mut search, update.clone(), is_on_hold).await;
         let refusal = attached.as_ref().err().and_then(|error| error.downcast_ref::<DiscoveryError>());
         is_on_hold |= refusal.is_some_and(DiscoveryError::is_on_hold);
+        is_on_hold &= !refusal.is_some_and(DiscoveryError::is_too_large);
         match attached {
             Ok(mut session) => {
                 (refusals, is_on_hold) = (BTreeSet::new(), false);

@@ -52,18 +52,21 @@ pub(super) async fn export(
     let files = ensure_chain(checkpoints, &name).await.map_err(rpc::internal)?;
     let temp_file = checkpoints.store.temp_file()?;
     Ok(stream_from_thread(rpc::internal, move |to| {
-        flatten(&files, &temp_file)?;
+        flatten(&files, &temp_file, to)?;
         copy(&temp_file, to)
     }))
 }
 
 /// Merges a chain of incremental checkpoint files into one full checkpoint.
-fn flatten(files: &[std::path::PathBuf], to: &Path) -> Result<()> {
+fn flatten(files: &[std::path::PathBuf], to: &Path, client: &ResponseSender<Chunk>) -> Result<()> {
     let mut chain = CheckpointChain::open(files)?;
     let mut header = CheckpointHeader { base_digest: None, ..chain.header().clone() };
     header.subject.base = None;
     let mut writer = CheckpointWriter::create(to, &header, None)?;
-    chain.replay(&mut |message| writer.put(message))?;
+    chain.replay(&mut |message| {
+        ensure!(!client.is_closed(), "the export was canceled");
+        writer.put(message)
+    })?;
     writer.finish(chain.trailer())
 }
 

@@ -24,6 +24,10 @@ pub enum Right {
 /// The right to scrape the schedulers and the nodes, and to discover targets.
 pub const METRICS: Right = Right::Cluster(Metrics);
 
+/// With this header, an admin's request has only an operator's rights. `clusterctl ui` adds it, so that its link
+/// can't obtain credentials that outlast it.
+pub const WITHOUT_ADMIN_HEADER: &str = "dray-without-admin";
+
 /// Each right, and the calls that require it.
 const TABLE: &[(Right, &str)] = &[
     (Right::User, "GetIdentity"),

@@ -118,6 +118,11 @@ pub fn find(verb: &str, path: &str) -> Result<(&'static Route, Captures), Mismat
     Ok((route, Captures { namespace: prefix.map(|(name, _)| name.into()), parameter: parameter.into() }))
 }
 
+/// Whether a call with this name exists, and its client sends one message.
+pub fn has_single_request(call: &str) -> bool {
+    ROUTES.iter().any(|route| route.call.name() == call && !route.call.is_client_streaming())
+}
+
 /// A custom method wins over a name that ends like one, so the image `app:export` is written `app%3Aexport`.
 fn find_unprefixed<'p>(verb: &str, path: &'p str) -> Result<(&'static Route, &'p str), Mismatch> {
     let mut found: Vec<_> = ROUTES.iter().filter_map(|route| Some((route, route.capture(path)?))).collect();

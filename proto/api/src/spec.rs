@@ -16,6 +16,7 @@ use dray_model::object::backup::BackupScheduleSpec;
 use dray_model::object::ip_pool::IpPoolSpec;
 use dray_model::object::user::UserSpec;
 use dray_model::placement::{Affinity, Autoscaling, NodeAffinity, TopologySpread};
+use dray_model::policy::NamespacePolicy;
 use dray_model::resources::Quantities;
 use dray_model::sandbox::{Capabilities, IoLimits, SecurityContext, Tmpfs, Ulimits};
 use dray_model::spec::{
@@ -189,8 +190,20 @@ structs! {
     IoLimits { read_bps, write_bps, read_iops, write_iops, }
     SecurityContext { no_new_privileges, read_only_root_filesystem, capabilities, allow_rseq, }
     Capabilities { add, drop, }
-    NamespaceSpec { quota, }
-    Quota { cpu, memory, disk, }
+    NamespaceSpec { quota, policy, default_limits, isolated, }
+    Quota { cpu, memory, disk, pids, counted_resources, limits, }
+    NamespacePolicy {
+        max_priority,
+        tolerations,
+        published_ports,
+        domains,
+        writable_host_paths,
+        allow_rseq,
+        allow_ingress_directives,
+        max_tasks = NamespacePolicy::RESTRICTED.max_tasks,
+        max_objects = NamespacePolicy::RESTRICTED.max_objects,
+        max_stored_size = NamespacePolicy::RESTRICTED.max_stored_size,
+    }
     BackupScheduleSpec { repository!, secret!, interval!, selector, keep_last, keep_within, create_repository, suspended, }
     IpPoolSpec { network!, addresses!, namespaces, }
     UserSpec { roles, allow_certificate, }

@@ -19,8 +19,6 @@ pub const OPTIONS_CONFIG: &str = "ingress-options.dray-system";
 pub const OPTIONS_KEY: &str = "options";
 /// The port on which Caddy answers health checks, and says which configuration it has loaded.
 pub const STATUS_PORT: u16 = 2020;
-/// The label with which an operator lets a namespace's routes have `directives`.
-pub const DIRECTIVES_LABEL: (&str, &str) = ("ingress-directives", "allow");
 /// How long Caddy uses one answer to its DNS query for a workload's ready tasks.
 pub const TASKS_REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -58,7 +58,15 @@ impl Template {
 
     /// The ports that nodes publish, each with its path in the manifest.
     pub fn published_ports(&self) -> impl Iterator<Item = (String, (Protocol, u16))> {
-        self.port_fields().filter_map(|(field, port)| Some((field, (port.protocol, port.publish?))))
+        self.port_fields()
+            .filter_map(|(field, port)| Some((field + ".publish", (port.protocol, port.publish?))))
+    }
+
+    /// Those of [`Template::published_ports`] that `old` doesn't publish.
+    pub fn newly_published(&self, old: Option<&Template>) -> Vec<(String, (Protocol, u16))> {
+        let old_ports = old.into_iter().flat_map(Template::ports);
+        let kept: BTreeSet<_> = old_ports.filter_map(|port| Some((port.protocol, port.publish?))).collect();
+        self.published_ports().filter(|(_, port)| !kept.contains(port)).collect()
     }
 
     /// The volume mounts of all containers, each with its path in the manifest.

@@ -5,31 +5,55 @@
 //! suffix. The API and the replicated state use only full names. Manifests, DNS and the command line also have
 //! *relative names*, which [`qualify`] resolves.
 
-use crate::resources::{CpuMillis, MemoryBytes};
+use crate::policy::NamespacePolicy;
+use crate::resources::{CpuMillis, MemoryBytes, Quantities};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fmt;
 
 /// The namespace of everything that names none. It always exists.
 pub const DEFAULT: &str = "default";
 
 /// The desired state of a namespace.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct NamespaceSpec {
     pub quota: Quota,
+    pub policy: NamespacePolicy,
+    /// The limits of containers that are applied without their own.
+    pub default_limits: Quantities,
+    /// Whether a workload without `allowFrom` accepts connections only from this namespace.
+    pub isolated: bool,
 }
 
 /// The most that a namespace's workloads may request together. `None` means unlimited.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct Quota {
     pub cpu: Option<CpuMillis>,
     pub memory: Option<MemoryBytes>,
     /// The sum of the volumes' sizes.
     pub disk: Option<MemoryBytes>,
+    pub pids: Option<u64>,
+    pub counted_resources: BTreeMap<String, u64>,
+    /// The sums of the containers' limits.
+    pub limits: Quantities,
 }
 
 /// Returns the namespace of a full name.
 pub fn of(name: &str) -> &str {
     parts(name).1.unwrap_or(DEFAULT)
+}
+
+/// Returns the namespace of the object `KIND/NAME`, if its name tells it.
+pub fn of_object(object: &str) -> Option<&str> {
+    match object.split_once('/')? {
+        ("namespace", name) => Some(name),
+        ("workload" | "task" | "volume" | "checkpoint" | "secret" | "config" | "backupschedule", name) => {
+            Some(of(name))
+        }
+        _ => None,
+    }
 }
 
 /// Resolves a name relative to `namespace`, and returns the full name. A name that has a namespace keeps it.

@@ -9,7 +9,7 @@ use crate::ingress::HostStatus;
 use crate::namespace::{self, NamespaceSpec};
 use crate::secret::{SecretId, SecretKind};
 use crate::selector::Labels;
-use crate::validate::{Violation, Violations, check_labels, is_full_name};
+use crate::validate::{Violation, Violations, check_labels, check_namespace_spec, check_size, is_full_name};
 use backup::{BackupResult, BackupScheduleSpec};
 use ip_pool::IpPoolSpec;
 use serde::{Deserialize, Serialize};
@@ -69,8 +69,8 @@ impl ObjectSpec {
         }
     }
 
-    pub fn as_namespace(&self) -> Option<NamespaceSpec> {
-        if let ObjectSpec::Namespace(spec) = self { Some(*spec) } else { None }
+    pub fn as_namespace(&self) -> Option<&NamespaceSpec> {
+        if let ObjectSpec::Namespace(spec) = self { Some(spec) } else { None }
     }
 
     pub fn as_backup_schedule(&self) -> Option<&BackupScheduleSpec> {
@@ -100,9 +100,13 @@ impl ObjectDefinition {
     pub fn violations(&self) -> Vec<Violation> {
         let name = &self.name;
         Violations::collect("", |found| {
+            check_size(found, &self.labels, &self.spec);
             check_labels(&mut found.within("metadata.labels"), &self.labels);
             match &self.spec {
-                ObjectSpec::Namespace(_) => return check_namespace(&mut found.within("metadata"), name),
+                ObjectSpec::Namespace(spec) => {
+                    check_namespace_spec(&mut found.within("spec"), spec);
+                    return check_namespace(&mut found.within("metadata"), name);
+                }
                 ObjectSpec::User(_) => return user::check_name(&mut found.within("metadata"), name),
                 ObjectSpec::IpPool(spec) => {
                     spec.check(&mut found.within("spec"));

@@ -143,7 +143,10 @@ impl SecretRef {
         &self,
         values: &'v SealedValues,
     ) -> impl Iterator<Item = (&'v String, &'v SealedValue)> {
-        values.iter().filter(|(key, _)| self.key.as_ref().is_none_or(|wanted| wanted == *key))
+        match &self.key {
+            Some(key) => values.range::<String, _>(key..=key),
+            None => values.range::<String, _>(..),
+        }
     }
 
     /// The combined fingerprint (keyed hash) of the secret values that this reference selects. `None` if its

@@ -161,11 +161,13 @@ impl<T> WorkloadSpec<T> {
 }
 
 impl WorkloadSpec {
-    /// The network policy of the workload's tasks. A workload with routes admits the ingress.
-    pub fn network(&self) -> NetworkPolicy {
+    /// The network policy of the workload's tasks. `default_peer` stands in for a missing `allowFrom`. A workload
+    /// with routes admits the ingress.
+    pub fn network(&self, default_peer: Option<Peer>) -> NetworkPolicy {
+        let peers = self.allow_from.clone().or(default_peer.map(|peer| [peer].into()));
         let ingress = (!self.ingress.is_empty()).then(|| Peer::Workload(ingress::WORKLOAD.into()));
         NetworkPolicy {
-            allow_from: self.allow_from.clone().map(|peers| peers.into_iter().chain(ingress).collect()),
+            allow_from: peers.map(|peers| peers.into_iter().chain(ingress).collect()),
             egress: self.egress,
             host_aliases: self.host_aliases.clone(),
         }
@@ -583,6 +585,16 @@ pub struct Resources {
     /// Limits that the kernel enforces.
     #[serde(default)]
     pub limits: Quantities,
+}
+
+impl Resources {
+    /// Fills in the missing limits. A default below the container's request is raised to that.
+    pub fn default_limits(&mut self, default: Quantities) {
+        let Resources { requests, limits } = self;
+        limits.cpu = limits.cpu.or(default.cpu.and(default.cpu.max(requests.cpu)));
+        limits.memory = limits.memory.or(default.memory.and(default.memory.max(requests.memory)));
+        limits.pids = limits.pids.or(default.pids.and(default.pids.max(requests.pids)));
+    }
 }
 
 /// When an exited container is restarted, and with what back-off.

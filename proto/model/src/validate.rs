@@ -5,12 +5,16 @@ mod health;
 mod ingress;
 mod kinds;
 mod multi_container;
+mod namespaces;
 mod placement;
 mod sandbox;
 mod secrets;
+mod size;
 
 pub use kinds::schedule_violations;
-pub use secrets::{SECRET_BYTES_MAX, secret_violations};
+pub(crate) use namespaces::check_namespace_spec;
+pub use secrets::{SECRET_BYTES_MAX, SECRET_KEYS_MAX, secret_violations};
+pub(crate) use size::check_size;
 
 use crate::floating_ip::FloatingIpRequest;
 use crate::ids::{WorkloadName, is_label};
@@ -99,13 +103,16 @@ impl Violations<'_> {
     }
 
     fn check_range<T: PartialOrd + Display>(&mut self, field: &str, value: T, range: RangeInclusive<T>) {
-        let problem = format!("{value} is out of range: use {} to {}", range.start(), range.end());
-        self.check(range.contains(&value), field, problem);
+        if !range.contains(&value) {
+            self.add(field, format!("{value} is out of range: use {} to {}", range.start(), range.end()));
+        }
     }
 
     pub(crate) fn check_duration(&mut self, field: &str, value: Duration, range: RangeInclusive<Duration>) {
-        let [text, least, most] = [value, *range.start(), *range.end()].map(format_duration);
-        self.check(range.contains(&value), field, format!("{text} is out of range: use {least} to {most}"));
+        if !range.contains(&value) {
+            let [text, least, most] = [value, *range.start(), *range.end()].map(format_duration);
+            self.add(field, format!("{text} is out of range: use {least} to {most}"));
+        }
     }
 
     fn check_mount_path(&mut self, field: &str, path: &str) {
@@ -123,6 +130,12 @@ pub(crate) fn is_full_name(name: &str) -> bool {
 /// Validates a workload, given its full name. Returns no violations if it may be applied.
 pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Violation> {
     Violations::collect("", |found| {
+        check_size(found, labels, spec);
+        size::check_lengths(found, &spec.template);
+        if !found.all.is_empty() {
+            return;
+        }
+
         // Task ids append a dash and up to ten digits, and must be valid host names.
         let rule =
             "must be 1 to 52 characters of a-z, 0-9 and '-', starting and ending with a letter or digit";

@@ -4,7 +4,7 @@ use crate::ids::{NodeName, WorkloadName};
 use crate::job::JobRun;
 use crate::selector::Labels;
 use crate::spec::{WorkloadKind, WorkloadSpec};
-use crate::update::{Revision, Rollout};
+use crate::update::{Revision, Rollout, UpdateOrder};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -96,6 +96,25 @@ impl Workload {
             WorkloadKind::Daemon => u32::try_from(self.daemon_slots.len()).unwrap_or(u32::MAX),
             WorkloadKind::Job | WorkloadKind::Cron if self.has_active_run() => self.spec.replicas,
             WorkloadKind::Job | WorkloadKind::Cron => 0,
+        }
+    }
+
+    /// The number of slots that the workload may fill without another change by a user.
+    pub fn most_slots(&self) -> u32 {
+        let spec = &self.spec;
+        match spec.kind {
+            _ if self.deleting => 0,
+            WorkloadKind::Service => {
+                // Zero replicas disable autoscaling.
+                let autoscaled =
+                    spec.autoscaling.filter(|_| spec.replicas > 0).map_or(0, |policy| policy.max_replicas);
+                let replicas = spec.replicas.max(autoscaled);
+                let surge =
+                    if spec.update.order == UpdateOrder::StartFirst { spec.update.parallelism } else { 0 };
+                replicas + surge.min(replicas).max(self.surge())
+            }
+            WorkloadKind::Daemon | WorkloadKind::Job => self.wanted(),
+            WorkloadKind::Cron => spec.replicas,
         }
     }
 

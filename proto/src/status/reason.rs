@@ -67,6 +67,10 @@ reasons! {
     TooLarge = "TOO_LARGE", FailedPrecondition;
     /// The change would exceed a namespace's quota, or a container lacks a request that the quota requires.
     QuotaExceeded = "QUOTA_EXCEEDED", FailedPrecondition;
+    /// The namespace's policy doesn't allow the change. An operator of the whole cluster can change the policy.
+    PolicyDenied = "POLICY_DENIED", FailedPrecondition;
+    /// The change would exceed one of the cluster's fixed limits.
+    LimitExceeded = "LIMIT_EXCEEDED", FailedPrecondition;
     /// The workload has no revision to roll back to.
     NoSuchRevision = "NO_SUCH_REVISION", FailedPrecondition;
     /// The workload has no rolling update in progress.
@@ -104,7 +108,7 @@ reasons! {
     NoLeader = "NO_LEADER", Unavailable;
     /// The write may or may not have been applied. Retry with the same `request_id`.
     OutcomeUnknown = "OUTCOME_UNKNOWN", Unavailable;
-    /// The leader has too many pending writes. Nothing was changed; retry later.
+    /// The leader has too many pending writes, or the user too many open calls. Nothing was changed; retry later.
     Overloaded = "OVERLOADED", ResourceExhausted;
     /// No node that could serve the request is ready.
     NoReadyNode = "NO_READY_NODE", Unavailable;

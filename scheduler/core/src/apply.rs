@@ -9,6 +9,7 @@
 //! used before.
 
 mod abort;
+mod admission;
 mod adoption;
 mod balancing;
 mod checkpoints;
@@ -42,8 +43,10 @@ mod volume_replicas;
 mod volumes;
 mod workloads;
 
+pub use admission::blame;
 pub use hold::plan_record_held_node;
 pub use namespaces::check_open as check_namespace;
+pub use spec_diff::changed_object_fields;
 pub use unknown_volumes::plan_record_volumes;
 
 use crate::command::{Command, NodeReport, Op};
@@ -51,15 +54,15 @@ use crate::hash::digest_of;
 use crate::outcome::{Change, OpResult, Outcome, Reply};
 use crate::place::TargetSelection;
 use crate::refusal::Refusal;
-use crate::state::State;
+use crate::state::{AppliedRequest, State};
 
 /// Applies the command in the Raft log entry at `index` to the replicated state.
 pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
     state.begin(index, command.now_ms);
     state.set_user(command.by.clone());
     let result = match &command.request_id {
-        Some(id) => apply_once(state, id, &command.op),
-        None => namespaces::admit(state, &command.op, apply_op),
+        Some(id) => apply_once(state, id, command),
+        None => admission::admit(state, &command.op, apply_op),
     };
     state.set_user(None);
     let changes = state.take_changes();
@@ -102,13 +105,15 @@ pub fn apply_noop(state: &mut State, index: u64) {
     state.begin(index, 0);
 }
 
-fn apply_once(state: &mut State, id: &str, op: &Op) -> OpResult {
+fn apply_once(state: &mut State, id: &str, Command { op, by, .. }: &Command) -> OpResult {
     let digest = digest_of(&op.without_choices());
     if let Some(reply) = state.requests_mut().look_up(id, digest)? {
         return Ok(reply.clone());
     }
-    let reply = namespaces::admit(state, op, apply_op)?;
-    state.requests_mut().remember(id, digest, reply.clone());
+    let reply = admission::admit(state, op, apply_op)?;
+    let request =
+        AppliedRequest { id, user: by.as_deref().unwrap_or_default(), index: state.applied(), digest };
+    state.requests_mut().remember(request, reply.clone());
     Ok(reply)
 }
 

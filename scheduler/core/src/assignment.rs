@@ -119,7 +119,10 @@ fn task_assignment(
         volumes: state.carried_volumes(&task.id).map(volume_assignment).collect(),
         finished: state.has_exited(task),
         paused: task.paused,
-        network: state.workload(&task.id.workload).map(|w| w.spec.network()).unwrap_or_default(),
+        network: state
+            .workload(&task.id.workload)
+            .map(|w| state.network_policy(task.id.namespace(), &w.spec))
+            .unwrap_or_default(),
     })
 }
 

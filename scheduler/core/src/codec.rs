@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 
 /// The encoding version of Raft log entries and snapshots. Increment it whenever the shape of encoded data
 /// changes. Adding an optional field that is omitted at its default value doesn't count as a change.
-pub const VERSION: u8 = 6;
+pub const VERSION: u8 = 7;
 
 /// An error decoding a Raft command, its result or a Raft snapshot. In each variant, `what` names the
 /// expected value.

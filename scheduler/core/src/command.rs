@@ -656,6 +656,14 @@ impl Op {
         self.nested().iter().map(Op::min_version).fold(own, Ord::max)
     }
 
+    /// The workload that this operation creates or updates from a spec.
+    pub(crate) fn applied_workload(&self) -> Option<&WorkloadName> {
+        if let Op::ApplyWorkload { name, .. } = self {
+            return Some(name);
+        }
+        self.nested().iter().find_map(Op::applied_workload)
+    }
+
     /// The operations that this operation directly contains.
     #[expect(clippy::wildcard_enum_match_arm, reason = "no other operation contains operations")]
     pub(crate) fn nested(&self) -> &[Op] {

@@ -110,7 +110,7 @@ pub(crate) fn candidates(
         node.is_schedulable() && node.info.capabilities.is_on(pool.network)
     };
     allowed.sort_by_cached_key(|pool| !state.nodes().values().any(|node| is_open(node, pool)));
-    let reserved: BTreeMap<_, _> = reservations(state).filter(|(_, other)| *other != name).collect();
+    let reserved: BTreeMap<_, _> = state.claimed_addresses().filter(|(_, other)| *other != name).collect();
     let all = allowed
         .iter()
         .flat_map(|pool| pool.hosts().map(|address| FloatingIp { address, network: pool.network }));
@@ -121,14 +121,6 @@ pub(crate) fn candidates(
         Some(other) => Err(format!("{wanted} is in use by workload {other}")),
         None => Ok(all.filter(|ip| ip.address == *wanted).collect()),
     }
-}
-
-/// Returns the addresses that workloads ask for by name.
-fn reservations(state: &State) -> impl Iterator<Item = (Ipv4Addr, &WorkloadName)> {
-    state.workloads().values().filter_map(|workload| match workload.spec.floating_ip.as_ref()? {
-        FloatingIpRequest::Address(address) => Some((*address, &workload.name)),
-        FloatingIpRequest::Auto | FloatingIpRequest::Pool(_) => None,
-    })
 }
 
 /// Refuses a pool that overlaps other addresses of the cluster, or whose network no node is on.
@@ -176,7 +168,7 @@ pub(crate) fn check_keeps_addresses(
         })
     };
     match held
-        .chain(reservations(state))
+        .chain(state.claimed_addresses())
         .find(|(address, user)| old.contains(*address) && !is_kept(*address, user))
     {
         Some((address, user)) => {

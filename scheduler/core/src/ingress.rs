@@ -1,16 +1,13 @@
-//! The ingress's hosts: who may have routes for them, and whether they are ready. [`caddyfile`] renders them.
+//! The ingress's hosts, and whether they are ready. [`caddyfile`] renders them.
 
 pub mod caddyfile;
 
 use crate::hash::digest_of;
-use crate::refusal::Refusal;
 use crate::state::{IngressHost, State};
 use dray_model::condition::Condition;
-use dray_model::ids::WorkloadName;
-use dray_model::ingress::{self, DIRECTIVES_LABEL, HostStatus, IngressRoute, TlsMode, overlap};
+use dray_model::ingress::{self, HostStatus, IngressRoute, TlsMode};
 use dray_model::secret::SecretId;
 use dray_model::spec::WorkloadSpec;
-use dray_model::validate::Violation;
 use dray_model::{Task, Workload};
 use std::cmp::Reverse;
 
@@ -159,67 +156,6 @@ fn port_warning(spec: &WorkloadSpec) -> Option<String> {
     Some(format!(
         "ingress: a route leads to port {port}, which is in no container's `ports`; did you mean {first}?"
     ))
-}
-
-/// Refuses routes that conflict with others, or that the workload's namespace may not have. A transaction's
-/// workloads are compared with each other only at its end.
-pub(crate) fn check_routes(state: &State, name: &WorkloadName, spec: &WorkloadSpec) -> Result<(), Refusal> {
-    let mut violations = Vec::new();
-    for (i, route) in spec.ingress.iter().enumerate() {
-        let hosts = state.ingress_hosts().values().filter(|host| overlap(&host.name, &route.host));
-        let others = hosts
-            .flat_map(|host| &host.workloads)
-            .filter(|other| *other != name && !state.is_upcoming(other));
-        let theirs = others
-            .filter_map(|other| state.workload(other))
-            .flat_map(|other| other.spec.ingress.iter().map(|its| (&other.name, its)));
-        let mut known = theirs.chain(spec.ingress[..i].iter().map(|earlier| (name, earlier)));
-        let problem = known
-            .find_map(|other| conflict((name, route), other))
-            .or_else(|| lack(state, name.namespace(), route));
-        violations.extend(
-            problem
-                .map(|(field, problem)| Violation { field: format!("spec.ingress[{i}].{field}"), problem }),
-        );
-    }
-    Refusal::check_violations(violations)
-}
-
-type NamedRoute<'a> = (&'a WorkloadName, &'a IngressRoute);
-
-fn conflict((name, route): NamedRoute<'_>, (other, its): NamedRoute<'_>) -> Option<(&'static str, String)> {
-    let host = &its.host;
-    if overlap(host, &route.host) && other.namespace() != name.namespace() {
-        Some(("host", format!("{host} belongs to the namespace {}", other.namespace())))
-    } else if *host == route.host && prefix(its) == prefix(route) {
-        Some(("path", format!("{host}{} is already routed to workload {other}", its.path)))
-    } else {
-        let differs = *host == route.host && (its.tls, &its.tls_secret) != (route.tls, &route.tls_secret);
-        differs.then(|| {
-            (
-                "tls",
-                format!("a host has one certificate, but workload {other} has other TLS settings for {host}"),
-            )
-        })
-    }
-}
-
-/// Returns what a route needs from its namespace and doesn't get.
-fn lack(state: &State, namespace: &str, route: &IngressRoute) -> Option<(&'static str, String)> {
-    let (key, value) = DIRECTIVES_LABEL;
-    let label = state.namespace(namespace).and_then(|object| object.definition.labels.get(key));
-    if !route.directives.is_empty() && label.is_none_or(|label| label != value) {
-        let problem = format!(
-            "directives can read every host's key, so the namespace {namespace} needs the label {key}={value} (docs/ingress.md)"
-        );
-        return Some(("directives", problem));
-    }
-    let id = route.tls_secret(namespace)?;
-    let is_complete =
-        state.secret(&id).is_some_and(|secret| TLS_KEYS.iter().all(|key| secret.values.contains_key(*key)));
-    let create = format!("clusterctl secret create {} --from-file tls.crt --from-file tls.key", id.name);
-    (!is_complete)
-        .then(|| ("tlsSecret", format!("needs a secret with the keys tls.crt and tls.key: `{create}`")))
 }
 
 /// A route's path without a trailing slash. Empty for the root.

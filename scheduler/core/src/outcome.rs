@@ -4,7 +4,6 @@ use crate::refusal::Refusal;
 use dray_model::VolumeId;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::secret::SecretId;
-use dray_model::spec::WorkloadSpec;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -64,8 +63,6 @@ pub enum Reply {
     /// A workload was applied, scaled or deleted.
     Workload {
         change: WorkloadChange,
-        /// The workload's previous spec.
-        previous: Option<Box<WorkloadSpec>>,
         /// Warnings for the user, one sentence each.
         warnings: Vec<String>,
     },

@@ -129,7 +129,7 @@ impl TaskRequirements {
 
     /// Returns the requirements for starting any task of a workload.
     pub(crate) fn of_spec(spec: &WorkloadSpec) -> TaskRequirements {
-        let firewall = spec.network().needs_firewall();
+        let firewall = spec.network(None).needs_firewall();
         TaskRequirements { firewall, ..TaskRequirements::of_template(&spec.template) }
     }
 
@@ -158,7 +158,8 @@ impl TaskRequirements {
             amounts,
             pinned,
             floating_ip: floating_ips::choose(state, task, spec),
-            ..TaskRequirements::of_spec(spec)
+            firewall: state.network_policy(task.namespace(), spec).needs_firewall(),
+            ..TaskRequirements::of_template(&spec.template)
         }
     }
 
@@ -192,7 +193,9 @@ impl TaskRequirements {
             floating_ip: Ok(task.floating_ip),
             leftovers: leftovers(state, &task.id),
             device_clashes: clashes.map(|(node, other)| (node.clone(), other.clone())).collect(),
-            firewall: workload.is_some_and(|workload| TaskRequirements::of_spec(&workload.spec).firewall),
+            firewall: workload.is_some_and(|workload| {
+                state.network_policy(task.id.namespace(), &workload.spec).needs_firewall()
+            }),
             ..TaskRequirements::of_template(template)
         }
     }

@@ -3,45 +3,271 @@
 //! A workload counts with the most that it can come to request without another change by a user, through
 //! autoscaling, a rolling update or a rollback. So a change is refused at once, and the planner needs no checks.
 
-use crate::refusal::Refusal;
-use crate::state::{State, effective_requests};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
 use dray_model::namespace::Quota;
 use dray_model::resources::{CpuMillis, MemoryBytes, Quantities, ResourceAmounts};
-use dray_model::spec::WorkloadKind;
-use dray_model::update::UpdateOrder;
+use dray_model::spec::{Container, Template, WorkloadKind};
 use dray_model::{DesiredState, Task, Volume, Workload};
 
-/// Returns what counts against a namespace's quota.
-pub fn requested(state: &State, namespace: &str) -> ResourceAmounts {
-    let mut total = ResourceAmounts::default();
-    for workload in state.workloads_in(namespace) {
-        let (each, tasks) = (largest_requests(state, workload), concurrent_tasks(workload));
-        let volumes =
-            workload.spec.template.volumes().map(|volume| volume.size.0).fold(0, u64::saturating_add);
-        total = total.plus(ResourceAmounts {
-            cpu_millis: each.cpu_millis.saturating_mul(tasks),
-            memory_bytes: each.memory_bytes.saturating_mul(tasks),
-            pids: 0,
-            disk_bytes: volumes.saturating_mul(slots(workload).into()),
-        });
-    }
-    // A volume counts in full while it exists, also if no workload asks for it, or for less.
-    for volume in state.volumes_in(namespace) {
-        let rest = volume.size_bytes.saturating_sub(counted_with_workload(state, volume).unwrap_or(0));
-        total.disk_bytes = total.disk_bytes.saturating_add(rest);
-    }
-    total
+use crate::refusal::Refusal;
+use crate::state::{State, effective_requests};
+
+/// With the tasks that are still stopping, a namespace may have this many times its quota. So it can replace
+/// everything at once, but can't pile up tasks that ignore their stop signal.
+const WITH_STOPPING_FACTOR: u64 = 2;
+
+/// A sum that a quota can limit. Displayed as its field in the quota.
+#[derive(Clone, Copy)]
+enum Sum<'a> {
+    Requests(Resource),
+    Limits(Resource),
+    Counted(&'a str),
+    Disk,
 }
 
-/// Returns the largest requests among a workload's templates: the newest, those that still run, and the one that a
-/// failed update would roll back to.
-fn largest_requests(state: &State, workload: &Workload) -> ResourceAmounts {
-    let live =
-        state.tasks_of(&workload.name).filter(|task| !state.is_vacant(task) && !state.has_exited(task));
-    let revisions = live.map(|task| task.revision).chain(workload.rollout.and_then(|rollout| rollout.from));
-    let others = revisions.filter_map(|revision| state.template(&workload.name, revision));
-    let newest = effective_requests(&workload.spec.template);
-    others.fold(newest, |most, template| most.plus(effective_requests(template).minus(most)))
+#[derive(Clone, Copy)]
+enum Resource {
+    Cpu,
+    Memory,
+    Pids,
+}
+
+/// Returns a namespace's requests, as its quota counts them.
+pub fn requested(state: &State, namespace: &str) -> ResourceAmounts {
+    ResourceAmounts {
+        cpu_millis: Sum::Requests(Resource::Cpu).of_namespace(state, namespace),
+        memory_bytes: Sum::Requests(Resource::Memory).of_namespace(state, namespace),
+        pids: Sum::Requests(Resource::Pids).of_namespace(state, namespace),
+        disk_bytes: Sum::Disk.of_namespace(state, namespace),
+    }
+}
+
+/// Returns what counts against each of a quota's limits, by the limit's field.
+pub fn used(state: &State, namespace: &str, quota: &Quota) -> BTreeMap<String, String> {
+    let entry = |(sum, _): (Sum<'_>, u64)| (sum.to_string(), sum.format(sum.of_namespace(state, namespace)));
+    limited_sums(quota).into_iter().map(entry).collect()
+}
+
+/// Refuses a change that takes a namespace over its quota, or further over it.
+pub(crate) fn check(before: &State, after: &State, namespace: &str) -> Result<(), Refusal> {
+    let Some(spec) = after.namespace_spec(namespace) else { return Ok(()) };
+
+    for (sum, limit) in limited_sums(&spec.quota) {
+        let problem = sum
+            .uncounted_problem(before, after, namespace)
+            .or_else(|| sum.excess_problem(before, after, namespace, limit));
+        if let Some(problem) = problem {
+            return Err(Refusal::QuotaExceeded { namespace: namespace.into(), problem });
+        }
+    }
+    Ok(())
+}
+
+/// Whether a change lowers a limit that the quota counts, and that a running task may already exceed. The kernel
+/// can't take memory or processes back, so only a new task is sure to keep such a limit.
+pub(crate) fn needs_new_tasks(state: &State, old: &Workload, new: &Template) -> bool {
+    let Some(spec) = state.namespace_spec(old.name.namespace()) else { return false };
+
+    let is_lowered = |resource: Resource| {
+        let limit = |container: &Container| resource.of(container.resources.limits).unwrap_or(u64::MAX);
+        old.spec.template.containers.iter().zip(&new.containers).any(|(old, new)| limit(new) < limit(old))
+    };
+    [Resource::Memory, Resource::Pids]
+        .into_iter()
+        .any(|resource| resource.of(spec.quota.limits).is_some() && is_lowered(resource))
+}
+
+fn limited_sums(quota: &Quota) -> Vec<(Sum<'_>, u64)> {
+    let requests = Quantities { cpu: quota.cpu, memory: quota.memory, pids: quota.pids };
+
+    let mut sums = Vec::new();
+    for resource in [Resource::Cpu, Resource::Memory, Resource::Pids] {
+        sums.extend(resource.of(requests).map(|limit| (Sum::Requests(resource), limit)));
+        sums.extend(resource.of(quota.limits).map(|limit| (Sum::Limits(resource), limit)));
+    }
+    sums.extend(quota.disk.map(|limit| (Sum::Disk, limit.0)));
+    sums.extend(quota.counted_resources.iter().map(|(name, limit)| (Sum::Counted(name), *limit)));
+    sums
+}
+
+impl Sum<'_> {
+    /// Finds a workload with additional containers that would use a resource without adding to this sum.
+    fn uncounted_problem(self, before: &State, after: &State, namespace: &str) -> Option<String> {
+        let has_more = |new: &&Workload| {
+            let uncounted = self.uncounted_containers(after, new);
+            let old = || before.workload(&new.name).map_or(0, |old| self.uncounted_containers(before, old));
+            uncounted > 0 && uncounted > old()
+        };
+
+        let name = &after.workloads_in(namespace).find(has_more)?.name;
+        Some(format!(
+            "every container of workload {name} needs {}; a container that is applied without gets the namespace's \
+             `defaultLimits`, if it has any",
+            self.requirement()
+        ))
+    }
+
+    fn excess_problem(self, before: &State, after: &State, namespace: &str, limit: u64) -> Option<String> {
+        let rise_beyond = |limit: u64, measure: fn(Self, &State, &str) -> u64| {
+            let new = measure(self, after, namespace);
+            let old = (new > limit).then(|| measure(self, before, namespace))?;
+            (new > old)
+                .then(|| format!("{self} would rise from {} to {}", self.format(old), self.format(new)))
+        };
+
+        if let Some(rise) = rise_beyond(limit, Sum::of_namespace) {
+            return Some(format!(
+                "{rise}, but the quota is {}; request less, or have an operator of the whole cluster raise the quota",
+                self.format(limit)
+            ));
+        }
+
+        let rise = rise_beyond(limit.saturating_mul(WITH_STOPPING_FACTOR), Sum::with_stopping)?;
+        Some(format!(
+            "with the tasks that are stopping, {rise}, which is more than twice the quota; retry once they have stopped"
+        ))
+    }
+
+    /// Like [`Sum::of_namespace`], but also counts surplus tasks until they have stopped.
+    fn with_stopping(self, state: &State, namespace: &str) -> u64 {
+        // A volume counts anyway.
+        if let Sum::Disk = self {
+            return 0;
+        }
+
+        let of_workload = |workload| {
+            let running = sum_of_live_tasks(state, workload, |template| self.of_task(template));
+            running.max(self.of_workload(state, workload))
+        };
+        state.workloads_in(namespace).map(of_workload).fold(0, u64::saturating_add)
+    }
+
+    fn of_namespace(self, state: &State, namespace: &str) -> u64 {
+        let workloads = state.workloads_in(namespace).map(|workload| self.of_workload(state, workload));
+        let mut total = workloads.fold(0, u64::saturating_add);
+
+        // A volume counts in full while it exists, also if no workload asks for it, or for less.
+        if let Sum::Disk = self {
+            for volume in state.volumes_in(namespace) {
+                let counted = counted_with_workload(state, volume).unwrap_or(0);
+                total = total.saturating_add(volume.size_bytes.saturating_sub(counted));
+            }
+        }
+        total
+    }
+
+    /// Each task counts with the largest of the workload's templates: the newest, those that still run, and the one
+    /// that a failed update would roll back to.
+    fn of_workload(self, state: &State, workload: &Workload) -> u64 {
+        let mut largest = self.of_task(&workload.spec.template);
+        if let Sum::Disk = self {
+            return largest.saturating_mul(workload.most_slots().into());
+        }
+
+        let mut revisions: BTreeSet<u64> = live_tasks(state, workload).map(|task| task.revision).collect();
+        revisions.extend(workload.rollout.and_then(|rollout| rollout.from));
+        for template in revisions.into_iter().filter_map(|revision| state.template(&workload.name, revision))
+        {
+            largest = largest.max(self.of_task(template));
+        }
+
+        // Lowering a job's parallelism stops no task.
+        let staying = live_tasks(state, workload).filter(|task| counts_slot(workload, task.id.slot));
+        largest.saturating_mul(concurrent_tasks(workload).max(staying.count() as u64))
+    }
+
+    fn of_task(self, template: &Template) -> u64 {
+        match self {
+            Sum::Requests(Resource::Cpu) => effective_requests(template).cpu_millis,
+            Sum::Requests(Resource::Memory) => effective_requests(template).memory_bytes,
+            Sum::Requests(Resource::Pids) => effective_requests(template).pids,
+            Sum::Limits(resource) => {
+                let limits = |is_init| {
+                    let containers = template.containers.iter().filter(move |one| one.is_init == is_init);
+                    containers.filter_map(|one| resource.of(one.resources.limits))
+                };
+                limits(true).fold(limits(false).sum(), u64::max)
+            }
+            Sum::Counted(name) => template.counted_resources.get(name).copied().unwrap_or(0),
+            Sum::Disk => template.volumes().map(|volume| volume.size.0).fold(0, u64::saturating_add),
+        }
+    }
+
+    /// Counts the containers of all tasks that would use a resource without adding to this sum.
+    fn uncounted_containers(self, state: &State, workload: &Workload) -> u64 {
+        let is_uncounted = |Container { resources, .. }: &&Container| match self {
+            Sum::Requests(Resource::Pids) | Sum::Counted(_) | Sum::Disk => false,
+            Sum::Requests(resource) => {
+                resource.of(resources.requests).or(resource.of(resources.limits)).is_none()
+            }
+            Sum::Limits(resource) => resource.of(resources.limits).is_none(),
+        };
+        let of_task = |template: &Template| template.containers.iter().filter(is_uncounted).count() as u64;
+
+        let wanted = concurrent_tasks(workload) * of_task(&workload.spec.template);
+        wanted.max(sum_of_live_tasks(state, workload, of_task))
+    }
+
+    fn requirement(self) -> String {
+        match self {
+            Sum::Requests(_) => format!("a {self} request or limit, such as `resources.requests.{self}`"),
+            Sum::Limits(_) | Sum::Counted(_) | Sum::Disk => format!("`resources.{self}`"),
+        }
+    }
+
+    fn format(self, amount: u64) -> String {
+        match self {
+            Sum::Requests(Resource::Cpu) | Sum::Limits(Resource::Cpu) => CpuMillis(amount).to_string(),
+            Sum::Requests(Resource::Memory) | Sum::Limits(Resource::Memory) | Sum::Disk => {
+                MemoryBytes(amount).to_string()
+            }
+            Sum::Requests(Resource::Pids) | Sum::Limits(Resource::Pids) | Sum::Counted(_) => {
+                amount.to_string()
+            }
+        }
+    }
+}
+
+impl fmt::Display for Sum<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Sum::Requests(resource) => f.write_str(resource.name()),
+            Sum::Limits(resource) => write!(f, "limits.{}", resource.name()),
+            Sum::Counted(name) => write!(f, "countedResources.{name}"),
+            Sum::Disk => f.write_str("disk"),
+        }
+    }
+}
+
+impl Resource {
+    fn of(self, amounts: Quantities) -> Option<u64> {
+        match self {
+            Resource::Cpu => amounts.cpu.map(|cpu| cpu.0),
+            Resource::Memory => amounts.memory.map(|memory| memory.0),
+            Resource::Pids => amounts.pids,
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Resource::Cpu => "cpu",
+            Resource::Memory => "memory",
+            Resource::Pids => "pids",
+        }
+    }
+}
+
+fn live_tasks<'a>(state: &'a State, workload: &'a Workload) -> impl Iterator<Item = &'a Task> {
+    state.tasks_of(&workload.name).filter(|task| !state.is_vacant(task) && !state.has_exited(task))
+}
+
+/// Sums a measure of the templates that a workload's tasks really run.
+fn sum_of_live_tasks(state: &State, workload: &Workload, measure: impl Fn(&Template) -> u64) -> u64 {
+    let templates =
+        live_tasks(state, workload).filter_map(|task| state.template(&workload.name, task.revision));
+    templates.map(|template| measure(template)).fold(0, u64::saturating_add)
 }
 
 /// Returns how many bytes of a volume its workload's request includes.
@@ -55,78 +281,14 @@ fn counted_with_workload(state: &State, volume: &Volume) -> Option<u64> {
     counts_slot(owner, slot.slot).then_some(mount.size.0)
 }
 
-/// Refuses a change that takes a namespace over its quota, or further over it.
-pub(crate) fn check(before: &State, after: &State, namespace: &str, quota: Quota) -> Result<(), Refusal> {
-    if quota == Quota::default() {
-        return Ok(());
-    }
-    check_requests(before, after, namespace, quota)?;
-    let (old, new) = (requested(before, namespace), requested(after, namespace));
-    let cpu: fn(u64) -> String = |amount| CpuMillis(amount).to_string();
-    let bytes: fn(u64) -> String = |amount| MemoryBytes(amount).to_string();
-    for (resource, limit, old, new, show) in [
-        ("cpu", quota.cpu.map(|cpu| cpu.0), old.cpu_millis, new.cpu_millis, cpu),
-        ("memory", quota.memory.map(|memory| memory.0), old.memory_bytes, new.memory_bytes, bytes),
-        ("disk", quota.disk.map(|disk| disk.0), old.disk_bytes, new.disk_bytes, bytes),
-    ] {
-        if let Some(limit) = limit.filter(|limit| new > old.max(*limit)) {
-            let problem = format!(
-                "{resource} would rise from {} to {}, but the quota is {}; request less, or raise the quota",
-                show(old),
-                show(new),
-                show(limit)
-            );
-            return Err(Refusal::QuotaExceeded { namespace: namespace.into(), problem });
-        }
-    }
-    Ok(())
-}
-
-/// Refuses additional tasks that request nothing of a limited resource, because the quota wouldn't count them.
-fn check_requests(before: &State, after: &State, namespace: &str, quota: Quota) -> Result<(), Refusal> {
-    let has_cpu: fn(Quantities) -> bool = |amounts| amounts.cpu.is_some();
-    let has_memory: fn(Quantities) -> bool = |amounts| amounts.memory.is_some();
-    let limited = [quota.cpu.map(|_| ("cpu", has_cpu)), quota.memory.map(|_| ("memory", has_memory))];
-    for (resource, has) in limited.into_iter().flatten() {
-        let uncounted = |workload: &Workload| {
-            let all = workload.spec.template.containers.iter().map(|container| container.resources);
-            let lacking = all.filter(|resources| !has(resources.requests) && !has(resources.limits)).count();
-            concurrent_tasks(workload).saturating_mul(lacking as u64)
-        };
-        let has_more = |new: &&Workload| uncounted(new) > before.workload(&new.name).map_or(0, uncounted);
-        if let Some(Workload { name, .. }) = after.workloads_in(namespace).find(has_more) {
-            let problem = format!(
-                "every container of workload {name} needs a {resource} request or limit, such as `resources.requests.{resource}`"
-            );
-            return Err(Refusal::QuotaExceeded { namespace: namespace.into(), problem });
-        }
-    }
-    Ok(())
-}
-
-/// The number of slots that a workload may fill without another change by a user.
-fn slots(workload: &Workload) -> u32 {
-    let spec = &workload.spec;
-    match spec.kind {
-        _ if workload.deleting => 0,
-        WorkloadKind::Service => {
-            // Zero replicas disable autoscaling.
-            let autoscaled =
-                spec.autoscaling.filter(|_| spec.replicas > 0).map_or(0, |policy| policy.max_replicas);
-            let replicas = spec.replicas.max(autoscaled);
-            let surge =
-                if spec.update.order == UpdateOrder::StartFirst { spec.update.parallelism } else { 0 };
-            replicas + surge.min(replicas).max(workload.surge())
-        }
-        WorkloadKind::Daemon | WorkloadKind::Job => workload.wanted(),
-        WorkloadKind::Cron => spec.replicas,
-    }
-}
-
 fn counts_slot(workload: &Workload, slot: u32) -> bool {
-    if workload.spec.kind == WorkloadKind::Daemon { workload.wants(slot) } else { slot < slots(workload) }
+    if workload.spec.kind == WorkloadKind::Daemon {
+        workload.wants(slot)
+    } else {
+        slot < workload.most_slots()
+    }
 }
 
 fn concurrent_tasks(workload: &Workload) -> u64 {
-    slots(workload).min(workload.spec.job.as_ref().map_or(u32::MAX, |job| job.parallelism)).into()
+    workload.most_slots().min(workload.spec.job.as_ref().map_or(u32::MAX, |job| job.parallelism)).into()
 }

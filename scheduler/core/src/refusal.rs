@@ -5,6 +5,7 @@ use crate::membership::MembershipError;
 use crate::trust::TrustError;
 use dray_model::VolumeId;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
+use dray_model::limits::{CLUSTER_BYTES_MAX, COMMAND_BYTES_MAX};
 use dray_model::migration::MigrationPhase;
 use dray_model::node_probe::NodeProbe;
 use dray_model::resources::{CpuMillis, MemoryBytes};
@@ -71,6 +72,18 @@ pub enum Refusal {
     NamespaceHasData { name: String, data: String },
     #[error("quota of namespace {namespace}: {problem}")]
     QuotaExceeded { namespace: String, problem: String },
+    /// Fields ask for more than their namespace's policy allows.
+    #[error("{}", .violations.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
+    PolicyDenied { violations: Vec<Violation> },
+    #[error(
+        "the cluster would store more than the fixed limit of {} MiB; delete objects, or make the specs of workloads with \
+         many tasks smaller (see `clusterctl get namespaces -o wide`)",
+        CLUSTER_BYTES_MAX >> 20
+    )]
+    ClusterFull,
+    /// A command is too large, or rewrites too much.
+    #[error("the request writes more than the fixed limit of {} MiB; apply fewer objects at once", COMMAND_BYTES_MAX >> 20)]
+    CommandTooLarge,
     /// One or more fields failed validation.
     #[error("{}", .violations.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
     Invalid { violations: Vec<Violation> },

@@ -8,12 +8,14 @@
 //! collection (`imbl`), which shares its tree nodes with its clones and copies them on write.
 
 mod addresses;
+mod claims;
 mod comparable;
 mod devices;
 mod epochs;
 mod etags;
 mod events;
 mod faults;
+mod footprints;
 mod hosts;
 mod identity;
 mod images;
@@ -29,8 +31,10 @@ mod volumes;
 mod write;
 
 pub use addresses::AddressPool;
+pub(crate) use claims::{Claim, tls_settings};
 pub use epochs::{EpochGrant, EpochGrants};
 pub use events::EventLog;
+pub use footprints::Footprint;
 pub use hosts::IngressHost;
 pub use identity::{ClusterHold, ClusterIdentity, HeldNode};
 pub use keepers::{CHECKPOINT_COPIES, IMAGE_COPIES};
@@ -39,6 +43,7 @@ pub use migrations::{
     FINISHED_MIGRATIONS_KEPT, FREEZE_BUCKETS_MS, MigrationResult, MigrationTotals, MigrationTrigger,
     Migrations, USER_REASON,
 };
+pub(crate) use requests::AppliedRequest;
 pub use requests::{REQUESTS_KEPT, ReplyCache};
 pub use usage::{NodeAllocation, Reservation};
 pub(crate) use usage::{ResourceClaim, disk, effective_requests, has_stopped};
@@ -50,6 +55,7 @@ use crate::refusal::Refusal;
 use crate::trust::Trust;
 use crate::version::ClusterVersion;
 use crate::witness::WitnessSets;
+use claims::ClaimIndex;
 use dray_model::address::ClusterCidr;
 use dray_model::balancer::BalancerSettings;
 use dray_model::ids::{CheckpointName, GroupId, MigrationId, NodeName, TaskId, WorkloadName};
@@ -60,6 +66,7 @@ use dray_model::resources::ResourceAmounts;
 use dray_model::secret::Secret;
 use dray_model::spec::{Template, WorkloadKind};
 use dray_model::{Checkpoint, Liveness, Migration, Node, Task, TaskPhase, Volume, VolumeId, Workload};
+use footprints::Footprints;
 use imbl::{OrdMap, OrdSet};
 use keepers::KeeperIndex;
 use progress::ReconcileIndex;
@@ -79,7 +86,7 @@ pub struct StateTables {
     pub(crate) members: Members,
     pub(crate) trust: Trust,
     pub(crate) addresses: AddressPool,
-    pub(crate) workloads: OrdMap<WorkloadName, Workload>,
+    pub(crate) workloads: OrdMap<WorkloadName, Arc<Workload>>,
     /// Each workload's task templates by revision: the current one, those that tasks still run, and the
     /// revision history. Container images are pinned by digest.
     pub(crate) templates: OrdMap<WorkloadName, BTreeMap<u64, Arc<Template>>>,
@@ -105,6 +112,7 @@ pub struct StateTables {
     pub(crate) objects: OrdMap<String, StoredObject>,
     pub(crate) events: EventLog,
     pub(crate) requests: ReplyCache,
+    pub(crate) footprints: Footprints,
 }
 
 /// The replicated state of the cluster.
@@ -116,8 +124,7 @@ pub struct State {
     progress: ReconcileIndex,
     /// Tasks that will be restored from a checkpoint.
     restoring: OrdSet<TaskId>,
-    /// Workloads that have an `affinity.with` or `affinity.awayFrom` rule.
-    with_affinity: OrdSet<WorkloadName>,
+    claims: ClaimIndex,
     hosts: OrdMap<String, IngressHost>,
     changes: Vec<Change>,
     affected: AffectedNodes,
@@ -157,21 +164,26 @@ impl State {
             objects: objects::initial(),
             events: EventLog::default(),
             requests: ReplyCache::default(),
+            footprints: Footprints::default(),
         })
     }
 
     pub(crate) fn from_tables(tables: StateTables) -> State {
         let restoring = tables.tasks.values().filter(|task| task.restore.is_some());
-        let with_affinity = tables.workloads.values().filter(|w| w.spec.template.affinity.names_workloads());
+        let mut claims = ClaimIndex::default();
         let mut hosts = OrdMap::new();
-        tables.workloads.values().for_each(|workload| hosts::add(&mut hosts, workload));
+        for (name, workload) in &tables.workloads {
+            claims.update(name, None, Some(workload));
+            hosts::add(&mut hosts, workload);
+        }
+
         State {
             hosts,
             usage: AllocationIndex::of(&tables),
             keepers: KeeperIndex::of(&tables),
             progress: ReconcileIndex::of(&tables),
             restoring: restoring.map(|task| task.id.clone()).collect(),
-            with_affinity: with_affinity.map(|workload| workload.name.clone()).collect(),
+            claims,
             tables,
             changes: Vec::new(),
             affected: AffectedNodes::default(),
@@ -211,7 +223,7 @@ impl State {
 
     /// Returns the workloads that have an `affinity.with` or `affinity.awayFrom` rule.
     pub(crate) fn workloads_with_affinity(&self) -> impl Iterator<Item = &Workload> {
-        self.with_affinity.iter().filter_map(|name| self.workload(name))
+        self.claimants(&Claim::Affinity)
     }
 
     /// Returns the witness nodes, which a node agent asks before it renews its own tasks' leases while there
@@ -247,12 +259,12 @@ impl State {
         self.tables.addresses.cidr()
     }
 
-    pub fn workloads(&self) -> &OrdMap<WorkloadName, Workload> {
+    pub fn workloads(&self) -> &OrdMap<WorkloadName, Arc<Workload>> {
         &self.tables.workloads
     }
 
     pub fn workload(&self, name: &WorkloadName) -> Option<&Workload> {
-        self.tables.workloads.get(name)
+        self.tables.workloads.get(name).map(Arc::as_ref)
     }
 
     /// Whether a workload exists, or will exist once the transaction in progress has been applied.
@@ -540,6 +552,11 @@ impl State {
         workload: &'a Workload,
     ) -> impl DoubleEndedIterator<Item = &'a Task> {
         self.tasks_of(&workload.name).filter(|task| workload.wants(task.id.slot))
+    }
+
+    /// Whether a recent request with this ID has succeeded.
+    pub fn has_applied(&self, request_id: &str) -> bool {
+        self.tables.requests.contains(request_id)
     }
 
     /// Returns the cluster's recent events.

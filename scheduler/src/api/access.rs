@@ -7,9 +7,11 @@
 use super::Api;
 use crate::auth::denied;
 use crate::caller::{AUDIT_TEXT_BYTES_MAX, Caller};
+use crate::share::WRITE_COST;
 use dray_api::access::Right;
 use dray_model::event::shorten;
 use dray_model::namespace;
+use dray_model::object::user::Role;
 use futures::future::{Either, Ready, ready};
 use scheduler_core::trust::TrustChange;
 use scheduler_core::{Op, State};
@@ -81,6 +83,7 @@ impl Api {
     ) -> Result<(), Status> {
         shorten(&mut message, AUDIT_TEXT_BYTES_MAX);
         self.authorize(std::slice::from_ref(&object), &message).await?;
+        self.charge(WRITE_COST).await;
         let op = Op::RecordEvent { object, reason: reason.to_owned(), message };
         self.cluster.propose(op, self.cluster.new_request_id(), self.user()).await?;
         Ok(())
@@ -100,6 +103,15 @@ impl Api {
         self.caller.iter().try_for_each(|caller| caller.require(right, None, action))
     }
 
+    /// Whether the caller has a role in a namespace.
+    pub(super) fn has_role(&self, role: Role, namespace: &str) -> bool {
+        self.caller.iter().all(|caller| caller.identity().spec.grants(role, Some(namespace)))
+    }
+
+    pub(super) fn is_tenant(&self) -> bool {
+        self.caller.iter().any(|caller| caller.identity().spec.is_tenant())
+    }
+
     /// Returns the namespaces that the call is restricted to, or `None` if it isn't.
     pub(super) fn namespaces(&self) -> Option<BTreeSet<String>> {
         self.caller.as_ref()?.namespaces()
@@ -114,11 +126,7 @@ impl Api {
 pub(super) fn namespace_of(state: &State, object: &str) -> Option<String> {
     let namespace = match object.split_once('/')? {
         ("migration", id) => state.migration(id.parse().ok()?)?.task.namespace(),
-        ("namespace", name) => name,
-        ("workload" | "task" | "volume" | "checkpoint" | "secret" | "config" | "backupschedule", name) => {
-            namespace::of(name)
-        }
-        _ => return None,
+        _ => namespace::of_object(object)?,
     };
     Some(namespace.into())
 }

@@ -3,9 +3,10 @@
 use super::Api;
 use super::error::{refusal_status, relayed};
 use super::stream::{ResponseStream, produce, relay};
-use crate::agents::{AGENT_MESSAGE_BYTES_MAX, peer};
+use crate::agents::{AGENT_MESSAGE_BYTES_MAX, AgentChannels, peer};
 use crate::caller::Caller;
 use crate::cluster::RpcResult;
+use crate::share::AGENT_CALL_COST;
 use dray_model::ids::{NodeName, TaskId};
 use dray_proto::internal::node_container_service_client::NodeContainerServiceClient;
 use dray_proto::internal::peer_service_client::PeerServiceClient;
@@ -40,10 +41,25 @@ impl Api {
     }
 
     pub(super) async fn connect_to_task(&self, task: &str) -> Result<AgentConnection, Status> {
+        self.open_channel(task, AgentChannels::dedicated_channel).await
+    }
+
+    /// Like [`Api::connect_to_task`], for a call that isn't a stream.
+    pub(super) async fn share_connection_to_task(&self, task: &str) -> Result<AgentConnection, Status> {
+        self.open_channel(task, AgentChannels::channel).await
+    }
+
+    async fn open_channel(
+        &self,
+        task: &str,
+        open: fn(&AgentChannels, &NodeName, SocketAddr) -> Result<Channel, Status>,
+    ) -> Result<AgentConnection, Status> {
         self.check_object(&format!("task/{task}"))?;
+        self.charge(AGENT_CALL_COST).await;
+
         let (node, address) = self.read(|state| task_node(state, task)).await??;
         Ok(AgentConnection {
-            channel: self.agents.channel(&node, address)?,
+            channel: open(&self.agents, &node, address)?,
             node,
             caller: self.caller.clone(),
         })

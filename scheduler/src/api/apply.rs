@@ -5,9 +5,8 @@ use super::error::{invalid, parse_field, refusal_status};
 use super::images::assume_pulled;
 use super::kind::if_match;
 use super::stream::{ResponseStream, Sender, produce};
-use super::{Api, WriteOptions, dry_run};
+use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
-use crate::raft::error::ProposeError;
 use dray_api::access::{self, Right};
 use dray_api::manifest::{
     self, Checked, CheckedSecret, CheckedWorkload, DOCUMENTS_MAX, Definition, Document, identify,
@@ -21,7 +20,8 @@ use dray_model::validate::Violation;
 use dray_proto::convert::ValidationError;
 use dray_proto::status::{Reason, violations};
 use dray_proto::v1 as wire;
-use futures::future::join_all;
+use futures::{StreamExt, stream};
+use scheduler_core::apply::changed_object_fields;
 use scheduler_core::command::SecretWrite;
 use scheduler_core::{Change, Op, Refusal, Reply, State, WorkloadChange};
 use std::collections::BTreeSet;
@@ -32,6 +32,8 @@ use wire::apply_service_server::ApplyService;
 /// Maximum number of deferred workloads, and size of a project's name. Both are stored with each secret.
 const DEFERRED_MAX: usize = 256;
 const PROJECT_BYTES_MAX: usize = 128;
+/// Maximum number of one request's workloads that nodes check at once.
+const CHECKS_MAX: usize = 8;
 
 /// What a request asks for, besides its documents.
 #[derive(Default)]
@@ -74,8 +76,13 @@ impl ApplyService for Api {
             return Err(invalid("project", format!("must be at most {PROJECT_BYTES_MAX} bytes")));
         }
         let namespace = Some(request.namespace).filter(|name| !name.is_empty());
-        let (items, origin) =
-            check_aside(namespace, move || read_documents(&request.manifests, request.documents)).await?;
+        // Aliases can expand even a short text.
+        let (items, origin) = self
+            .compute(u64::MAX, move || {
+                let (definitions, origin) = read_documents(&request.manifests, request.documents)?;
+                Ok::<_, Status>((origin.check(definitions, namespace.as_deref())?, origin))
+            })
+            .await??;
         let deferred = request.deferred_workloads.iter().map(|name| parse_field(name, "deferred_workloads"));
         let options = ApplyOptions {
             write: WriteOptions { request_id: request.request_id, validate_only: request.validate_only },
@@ -103,9 +110,10 @@ impl Api {
         definition: Definition,
         options: ApplyOptions,
     ) -> Result<(State, Applied), Status> {
-        let (items, origin) = check_aside(None, || Ok((vec![definition], Origin::Single))).await?;
+        let bytes = definition.encoded_len() as u64;
+        let items = self.compute(bytes, || Origin::Single.check(vec![definition], None)).await??;
         self.authorize_items(&items, &options).await?;
-        let (state, mut results) = self.apply_all(&items, &origin, options, None).await?;
+        let (state, mut results) = self.apply_all(&items, &Origin::Single, options, None).await?;
         Ok((state, results.pop().ok_or_else(|| Status::internal("the document has no result"))?))
     }
 
@@ -143,8 +151,9 @@ impl Api {
                 .await
                 .map_err(|error| origin.error(vec![error]))?;
         }
-        let mut state = self.stale_snapshot();
-        self.check_on_nodes(&state, items, &mut warnings).await.map_err(|errors| origin.error(errors))?;
+        self.check_on_nodes(&self.stale_snapshot(), items, &mut warnings)
+            .await
+            .map_err(|errors| origin.error(errors))?;
         // Secrets come first and workloads last, because of what refers to what.
         let mut order: Vec<usize> = (0..items.len()).collect();
         order.sort_by_key(|i| (!items[*i].is_secret(), items[*i].workload().is_some()));
@@ -153,15 +162,14 @@ impl Api {
         // The pulls may have taken long.
         self.authorize(&[], "").await?;
         let is_dry_run = options.write.validate_only;
-        let written = if is_dry_run {
+        let mut before = self.stale_snapshot();
+        if is_dry_run {
             for (i, workload) in workloads(items) {
-                warnings[i].extend(assume_pulled(&mut state, &workload.spec.template));
+                warnings[i].extend(assume_pulled(&mut before, &workload.spec.template));
             }
-            dry_run(state, op)
-        } else {
-            self.write_checked(op, options.write).await
-        };
-        let (state, reply) = written.map_err(|error| origin.write_error(error, &order))?;
+        }
+        let written = self.write_checked(&before, op, options.write).await?;
+        let (state, reply) = written.map_err(|refusal| origin.write_error(refusal, &order))?;
         let Reply::Transaction { replies } = reply else {
             return Err(Status::internal("the transaction has no replies"));
         };
@@ -170,8 +178,9 @@ impl Api {
         if is_dry_run {
             self.audit_guesses(items, &replies).await?;
         }
-        let result =
-            |((i, reply), warnings): ((usize, _), _)| self.result(&state, &items[i], reply, warnings);
+        let result = |((i, reply), warnings): ((usize, _), _)| {
+            self.result((&before, &state), &items[i], reply, warnings)
+        };
         let results = replies.into_iter().zip(warnings).map(result).collect::<Result<_, _>>()?;
         Ok((state, results))
     }
@@ -212,7 +221,7 @@ impl Api {
         Ok(())
     }
 
-    /// Asks the nodes whether the new containers can start, and whether their published ports are free.
+    /// Asks the nodes whether the new containers can start.
     async fn check_on_nodes(
         &self,
         state: &State,
@@ -222,7 +231,7 @@ impl Api {
         let checks: Vec<_> =
             workloads(items).map(|(i, workload)| self.check_workload(state, i, workload)).collect();
         let mut errors = Vec::new();
-        for (i, checked) in join_all(checks).await {
+        for (i, checked) in stream::iter(checks).buffered(CHECKS_MAX).collect::<Vec<_>>().await {
             match checked {
                 Ok(found) => warnings[i].extend(found),
                 Err(status) => errors.push((i, status)),
@@ -237,12 +246,7 @@ impl Api {
         i: usize,
         workload: &CheckedWorkload,
     ) -> (usize, Result<Vec<String>, Status>) {
-        let (name, template) = (&workload.name, &workload.spec.template);
-        let checked = tokio::try_join!(
-            self.check_startable(state, name, template),
-            self.check_ports(state, name, template)
-        );
-        (i, checked.map(|(images, ports)| images.into_iter().chain(ports).collect()))
+        (i, self.check_startable(state, &workload.name, &workload.spec.template).await)
     }
 
     /// Returns the operation that writes one document.
@@ -270,17 +274,18 @@ impl Api {
 
     fn result(
         &self,
-        state: &State,
+        (before, state): (&State, &State),
         item: &Item,
         reply: Reply,
         found: Vec<String>,
     ) -> Result<Applied, Status> {
         Ok(match (&item.object, reply) {
-            (Checked::Workload(workload), Reply::Workload { change, previous, warnings }) => {
+            (Checked::Workload(workload), Reply::Workload { change, warnings }) => {
+                let previous = before.workload(&workload.name).filter(|_| change == WorkloadChange::Updated);
                 Applied::Workload(wire::ApplyWorkloadResponse {
                     workload: Some(self.written(state, &workload.name)?),
                     change: render_change(change),
-                    previous: previous.map(|spec| dray_api::spec::write(*spec)),
+                    previous: previous.map(|old| dray_api::spec::write(old.spec.clone())),
                     warnings: [warnings, found].concat(),
                 })
             }
@@ -303,6 +308,11 @@ impl Api {
                 kind: object.spec.kind().into(),
                 name: object.name.clone(),
                 change: render_change(change),
+                changed_fields: before
+                    .objects()
+                    .get(&object.key())
+                    .map(|old| changed_object_fields(&old.definition, object))
+                    .unwrap_or_default(),
             }),
             _ => return Err(Status::internal("a document has the reply of another kind")),
         })
@@ -332,6 +342,10 @@ fn workloads(items: &[Item]) -> impl Iterator<Item = (usize, &CheckedWorkload)> 
 }
 
 impl Origin {
+    fn check(&self, definitions: Vec<Definition>, namespace: Option<&str>) -> Result<Vec<Item>, Status> {
+        check(definitions, namespace).map_err(|errors| self.error(errors))
+    }
+
     /// Combines the errors of documents into one that names their fields. An error that isn't about a document,
     /// such as a lost leader, is returned as it is.
     fn error(&self, mut errors: Vec<DocumentError>) -> Status {
@@ -350,9 +364,8 @@ impl Origin {
     }
 
     /// Converts the error of a transaction whose steps write the documents at the positions in `order`.
-    fn write_error(&self, error: ProposeError, order: &[usize]) -> Status {
-        let ProposeError::Refused(refusal) = error else { return error.into() };
-        let Refusal::Transaction { refusals } = *refusal else { return refusal_status(*refusal) };
+    fn write_error(&self, refusal: Refusal, order: &[usize]) -> Status {
+        let Refusal::Transaction { refusals } = refusal else { return refusal_status(refusal) };
         self.error(
             refusals.into_iter().map(|(step, refusal)| (order[step], refusal_status(refusal))).collect(),
         )
@@ -406,18 +419,6 @@ fn pull_error(status: Status, field: &str, image: &str) -> Status {
     let reason = Reason::of(&status).filter(|reason| reason.code() != Code::Unavailable);
     let violation = ValidationError::field(field, format!("pulling {image}: {}", status.message()));
     reason.unwrap_or(Reason::ImageRefused).with_violations(&violation)
-}
-
-/// Reads and validates documents on a blocking thread, because megabytes of them would stall other requests.
-async fn check_aside(
-    namespace: Option<String>,
-    read: impl FnOnce() -> Result<(Vec<Definition>, Origin), Status> + Send + 'static,
-) -> Result<(Vec<Item>, Origin), Status> {
-    let checked = tokio::task::spawn_blocking(move || {
-        let (definitions, origin) = read()?;
-        Ok((check(definitions, namespace.as_deref()).map_err(|errors| origin.error(errors))?, origin))
-    });
-    checked.await.map_err(|_| Status::internal("failed to validate the documents"))?
 }
 
 /// Returns a request's documents, which are either text or messages.

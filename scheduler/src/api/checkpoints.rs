@@ -99,7 +99,7 @@ impl CheckpointService for Api {
             self.read(|state| export_source(state, &name)).await?.map_err(refusal_status)?;
         self.audit_access(format!("checkpoint/{name}"), "Export", format!("from {node}")).await?;
         let request = FetchCheckpointRequest { name: name.into(), digest };
-        let response = self.agents.peer_client(&node, address)?.export_checkpoint(request).await;
+        let response = self.agents.stream_client(&node, address)?.export_checkpoint(request).await;
         let chunks = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
         Ok(Response::new(relay(chunks, node.to_string())))
     }
@@ -115,7 +115,7 @@ impl CheckpointService for Api {
         self.authorize(&[format!("checkpoint/{name}")], "").await?;
         let (node, address) = self.read(|state| import_target(state, &name)).await??;
         let (messages, broken) = forward_until_error(first, file, size_limit());
-        let response = self.agents.peer_client(&node, address)?.import_checkpoint(messages).await;
+        let response = self.agents.stream_client(&node, address)?.import_checkpoint(messages).await;
         let imported = broken.finish(response, &node)?;
         self.announce_checkpoint(node, name, imported).await
     }

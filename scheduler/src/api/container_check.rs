@@ -6,6 +6,7 @@
 
 use super::Api;
 use super::error::check_violations;
+use crate::share::AGENT_CALL_COST;
 use dray_model::ids::{NodeName, WorkloadName};
 use dray_model::spec::{Container, Template};
 use dray_model::validate::Violation;
@@ -45,9 +46,11 @@ impl Api {
         template: &Template,
     ) -> Result<Vec<String>, Status> {
         let checks: Vec<_> = template.containers.iter().map(|one| prepare_check(state, name, one)).collect();
-        let responses = checks
-            .into_iter()
-            .map(|check| async { timeout(CHECK_TIMEOUT, self.query_holders(check?)).await.ok()? });
+        let responses = checks.into_iter().map(|check| async {
+            let check = check?;
+            self.charge(AGENT_CALL_COST).await;
+            timeout(CHECK_TIMEOUT, self.query_holders(check)).await.ok()?
+        });
         let (mut violations, mut warnings) = (Vec::new(), Vec::new());
         for (i, response) in join_all(responses).await.into_iter().enumerate() {
             let response = response.unwrap_or_default();

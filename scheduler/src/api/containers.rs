@@ -2,13 +2,15 @@
 //! disconnects, the other one's stream is dropped.
 
 use super::Api;
-use super::error::missing;
+use super::error::{invalid, missing};
 use super::stream::{ResponseStream, forward_until_error, prepend};
 use crate::cluster::RpcResult;
 use dray_api::Object;
+use dray_api::manifest::DOCUMENTS_MAX;
 use dray_linux::clock::unix_ms;
 use dray_model::image::normalized;
-use dray_model::{Task, TaskId, TaskPhase, Workload};
+use dray_model::object::user::Role;
+use dray_model::{Task, TaskId, TaskPhase, Workload, namespace};
 use dray_proto::status::Reason;
 use dray_proto::v1 as wire;
 use futures::{StreamExt, stream};
@@ -42,8 +44,10 @@ impl ContainerService for Api {
         let mut input = request.into_inner();
         let first = input.message().await?.ok_or_else(|| missing("start"))?;
         let Some(Start(start)) = &first.message else { return Err(missing("start")) };
-        // Keep the arguments out of the audit event: they may contain passwords.
-        let program = start.command.first().cloned().unwrap_or_default();
+        // Keep the arguments out of the audit event: they may contain passwords. So may a first word such as
+        // `PGPASSWORD=x`, or a whole command in quotes.
+        let first_word = start.command.first().and_then(|word| word.split([' ', '\t', '\n', '=']).next());
+        let program = first_word.unwrap_or_default().to_owned();
         let agent = self.connect_audited(&start.task, "Exec", program).await?;
         agent.relay(agent.peer().exec(prepend(first, input)).await)
     }
@@ -99,12 +103,24 @@ impl ContainerService for Api {
     }
 
     async fn top(&self, request: Request<wire::TopRequest>) -> RpcResult<wire::TopResponse> {
-        let agent = self.connect_to_task(&request.get_ref().task).await?;
-        agent.unwrap_response(agent.containers().top(request.into_inner()).await).map(Response::new)
+        let task = &request.get_ref().task;
+        let may_see_secrets = self.has_role(Role::Operator, namespace::of(task));
+        let agent = self.share_connection_to_task(task).await?;
+
+        let mut response = agent.unwrap_response(agent.containers().top(request.into_inner()).await)?;
+        if !may_see_secrets {
+            for process in &mut response.items {
+                process.command.clone_from(&process.program);
+            }
+        }
+        Ok(Response::new(response))
     }
 
     async fn stats(&self, request: Request<wire::StatsRequest>) -> RpcResult<wire::StatsResponse> {
         let (names, visible) = (&request.get_ref().names, self.namespaces());
+        if names.len() > DOCUMENTS_MAX {
+            return Err(invalid("names", format!("must have at most {DOCUMENTS_MAX} names")));
+        }
         names.iter().try_for_each(|name| self.check_object(&format!("task/{name}")))?;
         let by_node = self.read(|state| running_by_node(state, names, visible.as_ref())).await??;
         let mut responses =
@@ -142,7 +158,7 @@ impl ContainerService for Api {
 impl Api {
     /// Fetches statistics for the named tasks, which must all run on one node.
     async fn stats_of_node(&self, names: Vec<String>) -> Result<wire::StatsResponse, Status> {
-        let agent = self.connect_to_task(names.first().ok_or_else(|| missing("names"))?).await?;
+        let agent = self.share_connection_to_task(names.first().ok_or_else(|| missing("names"))?).await?;
         let response =
             tokio::time::timeout(STATS_TIMEOUT, agent.containers().stats(wire::StatsRequest { names })).await;
         let timed_out = |_| Err(Status::deadline_exceeded("timed out fetching container statistics"));
@@ -155,7 +171,7 @@ fn resolve_task(state: &State, to: &str) -> Result<TaskId, Status> {
     let ip = to.parse::<Ipv4Addr>().ok();
     let is_meant =
         |workload: &&Workload| workload.name.as_str() == to || ip.is_some() && workload.service_ip == ip;
-    if let Some(workload) = state.workloads().values().find(is_meant) {
+    if let Some(workload) = state.workloads().values().map(AsRef::as_ref).find(is_meant) {
         let ready: Vec<&Task> =
             state.tasks_of(&workload.name).filter(|task| task.observed.is_ready()).collect();
         // Approximate round robin.
@@ -177,8 +193,9 @@ fn running_by_node(
     names: &[String],
     visible: Option<&BTreeSet<String>>,
 ) -> Result<Vec<Vec<String>>, Status> {
+    let named: BTreeSet<&str> = names.iter().map(String::as_str).collect();
     let is_named =
-        |task: &Task, name: &String| task.id.workload.as_str() == name || task.id.to_string() == *name;
+        |task: &Task| named.contains(task.id.workload.as_str()) || named.contains(&*task.id.to_string());
     let exists = |name: &String| {
         name.parse().is_ok_and(|name| state.workload(&name).is_some())
             || name.parse().is_ok_and(|id| state.task(&id).is_some())
@@ -189,7 +206,7 @@ fn running_by_node(
     let mut by_node = BTreeMap::<_, Vec<String>>::new();
     for task in state.tasks().values().filter(|task| task.observed.phase == TaskPhase::Running) {
         let is_visible = visible.is_none_or(|own| own.contains(task.id.namespace()));
-        if (names.is_empty() && is_visible) || names.iter().any(|name| is_named(task, name)) {
+        if (names.is_empty() && is_visible) || is_named(task) {
             by_node.entry(&task.node).or_default().push(task.id.to_string());
         }
     }

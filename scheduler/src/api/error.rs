@@ -15,6 +15,9 @@ use tonic::Status;
 pub fn refusal_status(refusal: Refusal) -> Status {
     match refusal {
         Refusal::Invalid { violations } => ValidationError { violations }.into(),
+        Refusal::PolicyDenied { violations } => {
+            Reason::PolicyDenied.with_violations(&ValidationError { violations })
+        }
         refusal => reason(&refusal).status(refusal.to_string()),
     }
 }
@@ -60,6 +63,8 @@ fn reason(refusal: &Refusal) -> Reason {
         R::BeingDeleted { .. } | R::NamespaceBeingDeleted { .. } => Reason::BeingDeleted,
         R::LastAdmin { .. } => Reason::LastAdmin,
         R::QuotaExceeded { .. } => Reason::QuotaExceeded,
+        R::PolicyDenied { .. } => Reason::PolicyDenied,
+        R::ClusterFull | R::CommandTooLarge => Reason::LimitExceeded,
         R::TooLarge { .. } => Reason::TooLarge,
         R::NothingToUndo { .. } | R::AlreadyRolledBack { .. } | R::NoSuchRevision { .. } => {
             Reason::NoSuchRevision

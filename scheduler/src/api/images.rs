@@ -75,7 +75,7 @@ impl ImageService for Api {
         let (node, address) =
             receiver.ok_or_else(|| no_node("no node is ready to import the image; start a node agent"))?;
         let (messages, broken) = stream::forward_until_error(first, archive, |_| Ok(()));
-        let response = self.agents.peer_client(&node, address)?.import_image(messages).await;
+        let response = self.agents.stream_client(&node, address)?.import_image(messages).await;
         let response = broken.finish(response, &node)?;
         self.read(|state| check_names(state, &start, &response.images)).await?.map_err(|problem| {
             Status::failed_precondition(format!("failed to import the archive: {node} returned {problem}"))

@@ -33,6 +33,8 @@ const PAGE_SIZE_DEFAULT: u32 = 500;
 const PAGE_SIZE_MAX: u32 = 5000;
 /// A page ends once it has this size, so that it fits the 4 MiB that gRPC clients accept by default.
 const PAGE_BYTES_MAX: usize = 2 << 20;
+/// A tenant can leave the page of each open call unread.
+const TENANT_PAGE_BYTES_MAX: usize = 128 << 10;
 const SELECTOR_KEYS_MAX: usize = 32;
 /// Enough to name all workloads of one `Apply`.
 const SELECTOR_VALUES_MAX: usize = dray_api::manifest::DOCUMENTS_MAX;
@@ -265,8 +267,9 @@ impl Api {
         let id = K::id(name)?;
         let state = self.snapshot().await?;
         self.check_visible::<K>(&state, &id)?;
+        let turn = self.turn().await;
         let mut found = self.find(&state, &id).ok_or_else(|| K::not_found(id))?;
-        drop(state);
+        drop((state, turn));
         K::enrich(self, std::slice::from_mut(&mut found)).await;
         Ok(Response::new(found))
     }
@@ -287,10 +290,12 @@ impl Api {
         let after = selection.parse_token(token)?;
         let size = if size == 0 { PAGE_SIZE_DEFAULT } else { size.min(PAGE_SIZE_MAX) };
         let state = if allow_stale { self.stale_snapshot() } else { self.snapshot().await? };
+        let turn = self.turn().await;
+        let bytes_max = if self.is_tenant() { TENANT_PAGE_BYTES_MAX } else { PAGE_BYTES_MAX };
         let (mut items, mut bytes, mut next) = (Vec::<K>::new(), 0, String::new());
         let (mut view, mut last) = (View::new(self, &state), None);
         for (id, record) in selection.records(&state, after) {
-            if items.len() >= size as usize || bytes >= PAGE_BYTES_MAX {
+            if items.len() >= size as usize || bytes >= bytes_max {
                 next = last.map(|last: &K::Id| selection.token(&last.to_string())).unwrap_or_default();
                 break;
             }
@@ -298,6 +303,7 @@ impl Api {
             (bytes, last) = (bytes + object.encoded_len(), Some(id));
             items.push(object);
         }
+        drop(turn);
         if !allow_stale {
             K::enrich(self, &mut items).await;
         }
@@ -319,6 +325,7 @@ impl Api {
         let (mut applied, mut status) = (raft.subscribe_applied(), raft.subscribe_status());
         self.check_visible::<K>(&self.snapshot().await?, &id)?;
         loop {
+            let turn = self.turn().await;
             let checking = Instant::now();
             let Some((object, is_volatile)) = self.find_with_volatility::<K>(&id) else {
                 return if is_deletion { Ok(Response::new(K::named(name))) } else { Err(K::not_found(id)) };
@@ -340,6 +347,7 @@ impl Api {
                 }
                 Verdict::Pending(_) => {}
             }
+            drop(turn);
             let left = || timeout.saturating_sub(started.elapsed());
             // However busy the cluster is, a waiter takes at most a tenth of a CPU.
             sleep(WAIT_PAUSE_MIN.max(10 * checking.elapsed()).min(left())).await;

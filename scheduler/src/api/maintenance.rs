@@ -117,7 +117,7 @@ impl ShutdownService for Api {
         {
             let within = Duration::from_millis(request.get_ref().within_ms);
             let op = Op::DrainWithin { node: node.clone(), within, is_shutdown: true };
-            state = self.write_checked(op, WriteOptions::default()).await?.0;
+            state = self.write(op, WriteOptions::default()).await?.0;
         }
         let (ended, message) = shutdown_progress(&state, state.require_node(&node).map_err(refusal_status)?);
         Ok(Response::new(DrainSelfResponse { ended, message }))

@@ -52,6 +52,9 @@ impl Kind for wire::Namespace {
             Change::Object(key) => key.strip_prefix("namespace/"),
             Change::Workload(name) => Some(name.namespace()),
             Change::Volume(id) => Some(id.task.namespace()),
+            Change::Task(id) => Some(id.namespace()),
+            Change::Checkpoint(name) => Some(name.namespace()),
+            Change::Secret(id) => Some(dray_model::namespace::of(&id.name)),
             _ => None,
         });
         touched.map(|name| key(ObjectSpec::NAMESPACE, name)).collect()
@@ -59,13 +62,19 @@ impl Kind for wire::Namespace {
 
     fn render(View { state, .. }: &mut View<'_>, object: &StoredObject) -> wire::Namespace {
         let name = &object.definition.name;
+        let footprint = state.namespace_footprint(name);
+        let spec = object.definition.spec.as_namespace();
         wire::Namespace {
             metadata: created(object.created_ms),
-            spec: object.definition.spec.as_namespace().map(|spec| spec.write()),
+            spec: spec.map(|spec| spec.clone().write()),
             status: Some(wire::NamespaceStatus {
                 workloads: u32::try_from(state.workloads_in(name).count()).unwrap_or(u32::MAX),
                 requested: Some(quota::requested(state, name).into()),
                 deleting: object.deleting,
+                tasks: footprint.tasks,
+                objects: footprint.objects(),
+                stored_bytes: footprint.bytes,
+                quota_used: spec.map(|spec| quota::used(state, name, &spec.quota)).unwrap_or_default(),
             }),
         }
     }

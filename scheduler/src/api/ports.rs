@@ -1,77 +1,97 @@
-//! Rejects published ports that are already in use on a node. Nodes are queried at request time, because host
+//! Refuses to publish a port that is in use on a node. Nodes are queried at request time, because host
 //! listeners are not tracked in the Raft log.
 
-use super::Api;
-use super::error::check_violations;
-use crate::cluster::try_call;
-use dray_model::ids::{NodeName, WorkloadName};
-use dray_model::spec::{Protocol, Template};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use dray_model::spec::Protocol;
 use dray_model::validate::Violation;
+use dray_model::{Node, NodeName, WorkloadName};
 use dray_proto::internal::{ListeningPortsRequest, ListeningPortsResponse};
 use futures::future::join_all;
-use scheduler_core::State;
-use std::net::SocketAddr;
-use std::time::Duration;
-use tonic::Status;
+use scheduler_core::{Change, Refusal, State};
+
+use super::Api;
+use crate::cluster::try_call;
 
 /// Timeout for fetching a node's listening ports.
 const LISTENING_PORTS_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// What the nodes have said about their ports.
+#[derive(Default)]
+struct HostPorts<'a> {
+    used: BTreeMap<(Protocol, u32), &'a NodeName>,
+    /// A node that hasn't answered.
+    silent: Option<&'a NodeName>,
+}
+
 impl Api {
-    /// Rejects a task template that newly publishes a port (like a NodePort) already in use on a node.
-    /// Returns a warning if some nodes didn't respond.
-    pub(super) async fn check_ports(
+    /// Returns a refusal for each changed workload that newly publishes a port which isn't known to be free.
+    pub(super) async fn check_ports<'a>(
         &self,
-        state: &State,
-        name: &WorkloadName,
-        template: &Template,
-    ) -> Result<Option<String>, Status> {
-        let new = newly_published(state, name, template);
-        if new.is_empty() {
-            return Ok(None);
+        before: &State,
+        after: &State,
+        changes: &'a [Change],
+    ) -> BTreeMap<&'a WorkloadName, Refusal> {
+        let mut added = Vec::new();
+        for change in changes {
+            if let Change::Workload(name) = change
+                && let Some(new) = after.workload(name)
+            {
+                let old = before.workload(name).map(|old| &old.spec.template);
+                added.extend(new.spec.template.newly_published(old).into_iter().map(|port| (name, port)));
+            }
         }
-        let nodes = ready_nodes(state);
-        let responses =
-            join_all(nodes.iter().map(|(node, address)| self.listening_ports(node, *address))).await;
-        let responses = || nodes.iter().map(|(node, _)| node).zip(&responses);
-        let conflict = |(field, protocol, port): (String, Protocol, u16)| {
-            let listens = |ports: &ListeningPortsResponse| match protocol {
-                Protocol::Tcp => ports.tcp.contains(&port.into()),
-                Protocol::Udp => ports.udp.contains(&port.into()),
-            };
-            let (node, _) = responses().find(|(_, ports)| ports.as_ref().is_some_and(listens))?;
-            let problem = format!("port {port} is already in use on {node}; choose another port");
-            Some(Violation { field: format!("{field}.publish"), problem })
-        };
-        let violations: Vec<Violation> = new.into_iter().filter_map(conflict).collect();
-        check_violations(violations)?;
-        let mut silent = responses().filter(|(_, ports)| ports.is_none()).map(|(node, _)| node);
-        Ok(silent.next().map(|node| {
-            let count = 1 + silent.count();
-            format!("published ports were not checked for conflicts on {count} node(s) that did not respond, including {node}")
-        }))
+        if added.is_empty() {
+            return BTreeMap::new();
+        }
+
+        let hosts = self.host_ports(before).await;
+        let mut violations: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (name, (field, (protocol, port))) in added {
+            if let Some(problem) = hosts.problem(protocol, port) {
+                violations.entry(name).or_default().push(Violation { field, problem });
+            }
+        }
+
+        violations.into_iter().map(|(name, violations)| (name, Refusal::Invalid { violations })).collect()
     }
 
-    async fn listening_ports(&self, node: &NodeName, address: SocketAddr) -> Option<ListeningPortsResponse> {
-        let mut agent = self.agents.peer_client(node, address).ok()?;
+    async fn host_ports<'a>(&self, state: &'a State) -> HostPorts<'a> {
+        // Hollow nodes, which are simulated for scalability tests, have no kernel and no ports.
+        let nodes: Vec<&Node> =
+            state.ready_nodes().filter(|node| !node.info.capabilities.kernel.is_empty()).collect();
+        let calls: Vec<_> = nodes.iter().map(|node| self.listening_ports(node)).collect();
+
+        let mut hosts = HostPorts::default();
+        for (response, node) in join_all(calls).await.into_iter().zip(nodes).rev() {
+            let Some(ListeningPortsResponse { tcp, udp }) = response else {
+                hosts.silent = Some(&node.name);
+                continue;
+            };
+            hosts.used.extend(tcp.into_iter().map(|port| ((Protocol::Tcp, port), &node.name)));
+            hosts.used.extend(udp.into_iter().map(|port| ((Protocol::Udp, port), &node.name)));
+        }
+        hosts
+    }
+
+    async fn listening_ports(&self, node: &Node) -> Option<ListeningPortsResponse> {
+        let mut agent = self.agents.peer_client(&node.name, node.info.peer_address).ok()?;
         try_call(LISTENING_PORTS_TIMEOUT, agent.listening_ports(ListeningPortsRequest {})).await
     }
 }
 
-/// Returns the ports that `template` publishes and the workload doesn't publish yet, each with its manifest
-/// field path.
-fn newly_published(state: &State, name: &WorkloadName, template: &Template) -> Vec<(String, Protocol, u16)> {
-    let old = || state.workload(name).into_iter().flat_map(|workload| workload.spec.template.ports());
-    let new = template
-        .port_fields()
-        .filter(|(_, new)| !old().any(|old| (old.protocol, old.publish) == (new.protocol, new.publish)));
-    new.filter_map(|(field, port)| Some((field, port.protocol, port.publish?))).collect()
-}
+impl HostPorts<'_> {
+    fn problem(&self, protocol: Protocol, port: u16) -> Option<String> {
+        if let Some(node) = self.used.get(&(protocol, port.into())) {
+            return Some(format!(
+                "port {port} is already in use on {node}, or among its `reserved_ports`; choose another port"
+            ));
+        }
 
-/// Returns the ready nodes, except hollow nodes (simulated, for scalability tests), which have no kernel and
-/// no ports.
-fn ready_nodes(state: &State) -> Vec<(NodeName, SocketAddr)> {
-    let ready = state.ready_nodes();
-    let real = ready.filter(|node| !node.info.capabilities.kernel.is_empty());
-    real.map(|node| (node.name.clone(), node.info.peer_address)).collect()
+        let node = self.silent?;
+        Some(format!(
+            "can't check that port {port} is free, because {node} doesn't respond; retry once it is ready or lost"
+        ))
+    }
 }

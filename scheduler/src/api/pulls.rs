@@ -13,6 +13,7 @@ use crate::cluster::RpcResult;
 use crate::prepull::ImagePuller;
 use dray_model::ids::NodeName;
 use dray_model::image::{Image, PullPolicy, normalized, repository, split_host};
+use dray_model::secret::{SecretId, SecretKind};
 use dray_model::spec::Container;
 use dray_proto::internal::node_image_event::Event as NodeEvent;
 use dray_proto::status::Reason;
@@ -42,12 +43,23 @@ impl Api {
             return Ok(Box::pin(stream::iter([Ok(done(image))])));
         }
         let agents = self.candidates(&request.node).await?;
-        let repositories = self.sources(&reference).await?;
+        let is_tenant = self.is_tenant();
+        let mut repositories = self.sources(&reference).await?;
+
+        let registry = SecretId { kind: SecretKind::Registry, name: repository(&reference).0.to_string() };
+        if is_tenant && self.stale_snapshot().secret(&registry).is_none() {
+            check_public(&registry.name)?;
+            for repository in &mut repositories {
+                repository.default_port_only = true;
+            }
+        }
+
         let pull = internal::NodePullRequest {
             reference: reference.clone(),
             platform: request.platform,
             repositories,
             peers: Vec::new(),
+            suggest_tags: !is_tenant,
         };
         let peers_of_each = |state: &State| -> BTreeMap<_, _> {
             agents.iter().map(|(node, _)| (node.clone(), peers(state, node, &reference))).collect()
@@ -186,6 +198,22 @@ impl Api {
         sources.push(own);
         Ok(sources)
     }
+}
+
+/// Refuses a registry with which a pull would probe the nodes' ports. Any name can resolve to a node, so that
+/// includes each with a port.
+fn check_public(host: &str) -> Result<(), Status> {
+    let top_level = host.rsplit('.').next().unwrap_or_default().to_ascii_lowercase();
+    let is_public =
+        !host.contains(':') && top_level != "localhost" && top_level.starts_with(char::is_alphabetic);
+    if is_public {
+        return Ok(());
+    }
+
+    Err(Reason::ImageRefused.status(format!(
+        "a namespace's operator can pull from an address, a port or localhost only if an admin has run `clusterctl \
+         registry login {host}`; an operator of the whole cluster can also pull the image"
+    )))
 }
 
 fn candidate_nodes<'a>(state: &'a State, name: &str) -> Result<Vec<&'a dray_model::Node>, Status> {

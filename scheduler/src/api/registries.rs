@@ -78,7 +78,8 @@ impl Kind for wire::Registry {
 
 impl Api {
     pub(super) async fn repository(&self, (host, name): (String, String)) -> Result<Repository, Status> {
-        Ok(Repository { registry: Some(self.with_defaults(&self.stored(&host).await?).await?), name })
+        let registry = self.with_defaults(&self.stored(&host).await?).await?;
+        Ok(Repository { registry: Some(registry), name, default_port_only: false })
     }
 
     async fn with_defaults(&self, own: &RegistrySettings) -> Result<RegistrySettings, Status> {

@@ -16,7 +16,7 @@ use tonic::{Response, Status, Streaming};
 pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Maximum number of responses that are queued for a slow client.
-const QUEUE_LEN: usize = 16;
+const QUEUE_LEN: usize = 2;
 /// How long a client may send nothing. It may be waiting for a slow backup repository.
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 

@@ -93,8 +93,6 @@ impl UserService for Api {
         };
 
         let op = Op::RenewToken { user: user.clone(), id: id.clone() };
-        // A refusal must not reach the log, because every user may call this.
-        super::dry_run(self.stale_snapshot(), op.clone())?;
         let (state, _) = self.write(op, WriteOptions::idempotent(request.get_ref().validate_only)).await?;
 
         let token = state.user_named(user).and_then(|user| user.status.get(id)?.as_token());
@@ -139,7 +137,13 @@ impl AccessService for Api {
             user_credential::Credential::User(name) => Ok(Credential::Certificate(name)),
         };
         let credential = credential.map_err(|error| Reason::Unauthenticated.status(error.to_string()))?;
-        let claim = Claim { credential, address: None, call: "Metrics", right: dray_api::access::METRICS };
+        let claim = Claim {
+            credential,
+            address: None,
+            call: "Metrics",
+            right: dray_api::access::METRICS,
+            is_without_admin: false,
+        };
         Caller::authenticate(&self.cluster, &self.audit, claim)?.check_call()?;
         Ok(Response::new(CheckMetricsAccessResponse {}))
     }

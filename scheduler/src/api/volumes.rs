@@ -111,7 +111,7 @@ impl VolumeService for Api {
         let (messages, broken) =
             forward_until_error(RequestMessage::Start(start), file.map(to_store_message), |_| Ok(()));
         let messages = messages.map(|message| internal::StoreVolumeRequest { message: Some(message) });
-        let response = self.agents.peer_client(&node, address)?.import_volume(messages).await;
+        let response = self.agents.stream_client(&node, address)?.import_volume(messages).await;
         let stored = broken.finish(response, &node)?.volumes;
         let volumes = stored.iter().map(imported).collect::<Result<Vec<_>, _>>()?;
         let dirs: Vec<VolumeDir> = volumes.iter().map(|volume| volume.dir.clone()).collect();
@@ -145,7 +145,7 @@ impl Api {
         }
         let dirs = volumes.iter().map(|volume| (volume.id.base_name().to_owned(), volume.dir.to_string()));
         let request = internal::ReadVolumesRequest { dirs: dirs.collect() };
-        let response = self.agents.peer_client(&node, address)?.export_volume(request).await;
+        let response = self.agents.stream_client(&node, address)?.export_volume(request).await;
         let chunks = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
         Ok(relay(chunks, node.to_string()))
     }

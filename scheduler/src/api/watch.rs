@@ -22,6 +22,8 @@ use tonic::Status;
 
 /// Number of objects that are rendered from one snapshot. No snapshot is kept while waiting for the client.
 const CHUNK_LEN: usize = 256;
+/// A chunk of large objects ends earlier, at this size.
+const CHUNK_BYTES: usize = 128 << 10;
 
 impl From<Compacted> for Status {
     fn from(compacted: Compacted) -> Status {
@@ -129,10 +131,13 @@ impl<K: Kind, M> Watch<K, M> {
     /// Sends those objects that the client lacks, the last one with `index`. Returns how long rendering took.
     async fn send(&mut self, ids: Vec<K::Id>, index: u64) -> Result<Duration, Status> {
         let (mut held, mut busy) = (None, Duration::ZERO);
-        for chunk in ids.chunks(CHUNK_LEN) {
+        let mut rest = ids.iter();
+        while rest.len() > 0 {
+            let turn = self.api.turn().await;
             let started = Instant::now();
-            let updates = self.updates(&self.api.stale_snapshot(), chunk);
+            let updates = self.updates(&self.api.stale_snapshot(), rest.by_ref().take(CHUNK_LEN));
             busy += started.elapsed();
+            drop(turn);
             for update in updates {
                 if let Some((event, object)) = held.replace(update) {
                     self.out.send((self.message)(event, Some(object), self.index)).await?;
@@ -148,10 +153,17 @@ impl<K: Kind, M> Watch<K, M> {
 
     /// Returns the objects that differ from what the client has, and marks them as sent. An object that isn't
     /// selected counts as deleted.
-    fn updates(&mut self, state: &State, ids: &[K::Id]) -> Vec<(WatchEventType, K)> {
+    fn updates<'a>(
+        &mut self,
+        state: &State,
+        mut ids: impl Iterator<Item = &'a K::Id>,
+    ) -> Vec<(WatchEventType, K)> {
         let mut view = View::new(&self.api, state);
         let mut updates = Vec::new();
-        for id in ids {
+        let mut bytes = 0;
+        while bytes < CHUNK_BYTES
+            && let Some(id) = ids.next()
+        {
             let record = K::table(state).get(id).filter(|record| self.selection.selects(state, id, record));
             if K::IS_APPEND_ONLY {
                 updates.extend(record.map(|record| (WatchEventType::Put, view.render(id, record))));
@@ -170,7 +182,9 @@ impl<K: Kind, M> Watch<K, M> {
                 self.volatile.insert(id.clone());
             }
             let object: K = view.render(id, record);
-            let hash = digest(&object.encode_to_vec());
+            let encoded = object.encode_to_vec();
+            bytes += encoded.len();
+            let hash = digest(&encoded);
             if self.sent.insert(id.clone(), hash) != Some(hash) {
                 updates.push((WatchEventType::Put, object));
             }

@@ -18,6 +18,7 @@ use dray_proto::v1 as wire;
 use imbl::OrdMap;
 use scheduler_core::{Change, Op, Refusal, Reply, State, conditions};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use tonic::{Request, Response, Status};
 use wire::workload_service_server::WorkloadService;
 
@@ -120,11 +121,11 @@ impl WorkloadService for Api {
 
 impl Kind for wire::Workload {
     type Id = WorkloadName;
-    type Record = Workload;
+    type Record = Arc<Workload>;
 
     const FIELDS: &[Field<Self>] = &[("type", |workload| spelled!(WorkloadType, workload.spec.kind))];
 
-    fn table(state: &State) -> &OrdMap<WorkloadName, Workload> {
+    fn table(state: &State) -> &OrdMap<WorkloadName, Arc<Workload>> {
         state.workloads()
     }
 
@@ -141,7 +142,7 @@ impl Kind for wire::Workload {
         touched.collect()
     }
 
-    fn render(view: &mut View<'_>, workload: &Workload) -> wire::Workload {
+    fn render(view: &mut View<'_>, workload: &Arc<Workload>) -> wire::Workload {
         wire::Workload {
             metadata: created(workload.created_ms),
             spec: Some(dray_api::spec::write(workload.spec.clone())),
@@ -153,12 +154,12 @@ impl Kind for wire::Workload {
         refusal_status(Refusal::UnknownWorkload { name })
     }
 
-    fn labels<'a>(_: &'a State, workload: &'a Workload) -> &'a Labels {
+    fn labels<'a>(_: &'a State, workload: &'a Arc<Workload>) -> &'a Labels {
         &workload.labels
     }
 
     /// Until a workload is ready, its conditions depend on the time and on why its tasks are pending.
-    fn is_volatile(state: &State, workload: &Workload, since_ms: u64) -> bool {
+    fn is_volatile(state: &State, workload: &Arc<Workload>, since_ms: u64) -> bool {
         conditions::of_workload(state, workload, since_ms).iter().any(|one| one.kind == READY && !one.status)
     }
 }

@@ -3,6 +3,7 @@
 use super::certificates;
 use anyhow::{Result, bail, ensure};
 use dray_model::ingress::overlap;
+use dray_model::namespace;
 use dray_model::secret::SecretEntries;
 use dray_model::validate::SECRET_BYTES_MAX;
 use scheduler_core::State;
@@ -10,6 +11,8 @@ use scheduler_core::ingress::caddyfile::{self, Caddyfile};
 
 /// What the sections and certificates may take of the routes secret.
 const BYTES_MAX: usize = SECRET_BYTES_MAX - (16 << 10);
+/// What one namespace other than `default` may take.
+const NAMESPACE_BYTES_MAX: usize = 192 << 10;
 /// What one host may take. Its section is validated as one argument of a command.
 const SECTION_BYTES_MAX: usize = 64 << 10;
 
@@ -55,6 +58,13 @@ impl Routes {
             "the ingress is full: its routes and certificates may take {} KiB",
             BYTES_MAX >> 10
         );
+        if let Some((owner, _)) = name.split_once('/').filter(|(owner, _)| *owner != namespace::DEFAULT) {
+            ensure!(
+                next.bytes_of(owner) <= NAMESPACE_BYTES_MAX,
+                "a namespace's routes and certificates may take {} KiB",
+                NAMESPACE_BYTES_MAX >> 10
+            );
+        }
         for other in next.file.0.keys() {
             if let Some(host) = next.shadowed(name, other) {
                 bail!("the certificate is also for {host}, which belongs to another namespace");
@@ -74,6 +84,11 @@ impl Routes {
             self.file.0.get(victim).filter(|text| namespace != other && text.starts_with("https://"))?;
         let (_, content) = self.pem_of(self.file.0.get(owner)?).filter(|_| self.pem_of(text).is_none())?;
         certificates::names(content)?.iter().any(|name| overlap(name, host)).then_some(host)
+    }
+
+    fn bytes_of(&self, namespace: &str) -> usize {
+        let own = self.file.0.iter().filter(|(name, _)| name.split('/').next() == Some(namespace));
+        own.map(|(_, text)| text.len() + self.pem_of(text).map_or(0, |(_, content)| content.len())).sum()
     }
 
     fn pem_of(&self, section: &str) -> Option<(&String, &Vec<u8>)> {

@@ -9,6 +9,7 @@
 //! caller and never inspects a frame.
 
 use super::peers::Peers;
+use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
 use dray_proto::internal::RaftFrame;
 use dray_proto::internal::raft_service_client::RaftServiceClient;
 use scheduler_core::replica::Envelope;
@@ -24,8 +25,6 @@ const PEER_QUEUE_LEN: usize = 1024;
 const STREAM_BUFFER_LEN: usize = 64;
 /// Delay between attempts to connect to a peer scheduler.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
-/// Maximum size of one Raft message on the wire. A whole Raft snapshot must fit into one message.
-pub const FRAME_BYTES_MAX: usize = 512 << 20;
 
 /// A report on the delivery of Raft messages to a peer scheduler, with the peer's Raft ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,7 +90,7 @@ impl Link {
     async fn stream(&mut self, first: Envelope) {
         let Some(channel) = self.peers.channel(self.id) else { return self.drop_frame(&first) };
         let (sender, receiver) = mpsc::channel(STREAM_BUFFER_LEN);
-        let mut client = RaftServiceClient::new(channel).max_encoding_message_size(FRAME_BYTES_MAX);
+        let mut client = RaftServiceClient::new(channel).max_encoding_message_size(STATE_MESSAGE_BYTES_MAX);
         let mut call = tokio::spawn(async move { client.send(ReceiverStream::new(receiver)).await });
         let mut next = Some(first);
         while let Some(frame) = next.take() {

@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -33,6 +33,9 @@ const ANONYMOUS_MAX: usize = 256;
 /// How long a connection may stay anonymous. In the second half, a response ends it, so that a busy client isn't cut off in
 /// the middle of a request.
 const ANONYMOUS_LIFETIME: Duration = Duration::from_secs(10);
+/// An anonymous connection ends after this many responses, which stay in memory if the client doesn't read them. After
+/// half as many, the client is asked to reconnect.
+const ANONYMOUS_RESPONSES_MAX: usize = 64;
 /// Maximum size of the headers of an HTTP/1.1 request.
 const HEADERS_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of concurrent gRPC health checks and joins per connection. No other call of an anonymous client is read.
@@ -52,11 +55,20 @@ pub(super) struct Origin {
     tls: Option<(SocketAddr, PeerCertificate)>,
     is_trusted: AtomicBool,
     open_calls: Semaphore,
+    anonymous_responses: AtomicUsize,
+    /// Closes the connection at once.
+    abort: CancellationToken,
 }
 
 impl Origin {
     pub(super) fn socket() -> Origin {
-        Origin { tls: None, is_trusted: true.into(), open_calls: Semaphore::new(OPEN_CALLS_MAX) }
+        Origin {
+            tls: None,
+            is_trusted: true.into(),
+            open_calls: Semaphore::new(OPEN_CALLS_MAX),
+            anonymous_responses: 0.into(),
+            abort: CancellationToken::new(),
+        }
     }
 
     pub(super) fn tls(address: SocketAddr, peer: PeerCertificate) -> Origin {
@@ -81,6 +93,15 @@ impl Origin {
 
     pub(super) fn open_call_slot(&self) -> Option<SemaphorePermit<'_>> {
         self.open_calls.try_acquire().ok()
+    }
+
+    /// Counts a response to an anonymous client. Returns whether the connection should take no more requests.
+    fn count_anonymous_response(&self) -> bool {
+        let responses = self.anonymous_responses.fetch_add(1, Ordering::Relaxed);
+        if responses >= ANONYMOUS_RESPONSES_MAX {
+            self.abort.cancel();
+        }
+        responses >= ANONYMOUS_RESPONSES_MAX / 2
     }
 
     fn is_anonymous(&self) -> bool {
@@ -115,7 +136,7 @@ impl Connections {
         self.anonymous.drain(..evicted).for_each(|(_, task)| task.abort());
         let watched = origin.clone();
         let task = self.tasks.spawn(async move {
-            let mut serving = pin!(serving);
+            let mut serving = pin!(watched.abort.run_until_cancelled(serving));
             if timeout(ANONYMOUS_LIFETIME, serving.as_mut()).await.is_err() && !watched.is_anonymous() {
                 serving.await;
             }
@@ -157,7 +178,9 @@ async fn run(
         request.extensions_mut().insert(origin.clone());
         let (origin, end, version) = (origin.clone(), end.clone(), request.version());
         router.clone().oneshot(drain::on_drop(request)).map_ok(move |mut response| {
-            if origin.is_anonymous() && opened.elapsed() > ANONYMOUS_LIFETIME / 2 {
+            if origin.is_anonymous()
+                && (origin.count_anonymous_response() || opened.elapsed() > ANONYMOUS_LIFETIME / 2)
+            {
                 match version {
                     Version::HTTP_2 => end.cancel(),
                     _ => drop(

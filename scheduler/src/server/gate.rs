@@ -5,6 +5,7 @@
 //! ```
 
 use super::connections::Origin;
+use crate::api::REQUEST_BYTES_MAX;
 use crate::audit::{AuditLog, Entry, Quota};
 use crate::auth::denied;
 use crate::auth::user::Credential;
@@ -12,6 +13,7 @@ use crate::caller::{Caller, Claim};
 use crate::cluster::Cluster;
 use crate::metrics;
 use crate::raft::error::ReadError;
+use crate::share::{CALL_COST, FILE_CALL_COST, Share, Shares, cost_of_bytes};
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -22,8 +24,9 @@ use bytes::Bytes;
 use dray_api::access::{self, Right};
 use dray_proto::status::Reason;
 use dray_proto::tls::Peer;
-use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::{FutureExt, TryStreamExt};
+use http_body_util::BodyExt;
 use hyper::body::{Body as HttpBody, Frame};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -38,11 +41,19 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of requests that wait for that. Anybody can send them.
 const CATCH_UPS_MAX: usize = 16;
 const REJECTIONS_PER_MINUTE: usize = 10;
+/// The calls that hold a thread or a process on a node. They count as heavy.
+const FILE_CALLS: [&str; 5] = ["CopyIn", "CopyOut", "Diff", "ExportCheckpoint", "ExportVolume"];
+/// So does a call with a larger request than this.
+const LARGE_REQUEST_BYTES: usize = 64 << 10;
+/// Room for gRPC's framing.
+const BODY_BYTES_MAX: usize = REQUEST_BYTES_MAX + 16;
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
 pub(super) struct Gate {
     cluster: Cluster,
     log: AuditLog,
+    shares: Shares,
     catch_ups: Arc<Semaphore>,
     /// Held for a while after each audit entry about a stranger, who must not fill the disk.
     rejections: Arc<Semaphore>,
@@ -74,11 +85,17 @@ pub(super) async fn admit(
         address: origin.address(),
         call,
         right,
+        is_without_admin: request.headers().contains_key(access::WITHOUT_ADMIN_HEADER),
     });
-    match gate.admit(claim, &origin).await {
+    let admitted = match gate.admit(claim, &origin).await {
+        Ok(caller) => gate.charge(caller, call, request.body_mut()).await,
+        Err(status) => Err(status),
+    };
+    match admitted {
         Ok(caller) => {
-            request.extensions_mut().insert(Arc::new(caller));
-            next.run(request).await
+            let caller = Arc::new(caller);
+            request.extensions_mut().insert(caller.clone());
+            keep_open_until_sent(next.run(request).await, caller)
         }
         Err(status) => {
             gate.cluster.handle().instruments().record_call(call, status.code(), started.elapsed());
@@ -92,6 +109,7 @@ impl Gate {
         Gate {
             cluster,
             log,
+            shares: Shares::default(),
             catch_ups: Arc::new(Semaphore::new(CATCH_UPS_MAX)),
             rejections: Arc::new(Semaphore::new(REJECTIONS_PER_MINUTE)),
         }
@@ -116,6 +134,27 @@ impl Gate {
             return Err(status);
         }
         Ok(caller)
+    }
+
+    /// Counts a call against its user's share. A tenant's request is read first, because its size is charged.
+    async fn charge(&self, caller: Caller, call: &str, body: &mut Body) -> Result<Caller, Status> {
+        let is_tenant = caller.identity().spec.is_tenant();
+        let mut share = self.shares.open(&caller.identity().name, is_tenant)?;
+
+        let mut cost = CALL_COST;
+        if is_tenant && FILE_CALLS.contains(&call) {
+            share.count_as_heavy()?;
+            cost += FILE_CALL_COST;
+        }
+        if is_tenant && dray_api::route::has_single_request(call) {
+            let read = timeout(BODY_TIMEOUT, read_body(std::mem::take(body), &mut share)).await;
+            let bytes = read.map_err(|_| Status::deadline_exceeded("the request has stalled"))??;
+            cost += cost_of_bytes(bytes.len() as u64);
+            *body = bytes.into();
+        }
+
+        share.turn(cost).await;
+        Ok(caller.with_share(share))
     }
 
     fn audit_rejection(&self, claim: &Claim, status: &Status) {
@@ -147,6 +186,45 @@ impl Gate {
         }
         Ok(())
     }
+}
+
+/// Counts a tenant's call as open until its response has left this process, because a client can leave it unread.
+fn keep_open_until_sent(response: Response, caller: Arc<Caller>) -> Response {
+    if !caller.identity().spec.is_tenant() {
+        return response;
+    }
+
+    let hold = move |data| Bytes::from_owner(UnsentData { data, _caller: caller.clone() });
+    response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(&hold))))
+}
+
+/// HTTP/2 buffers data beyond the end of its body.
+struct UnsentData {
+    data: Bytes,
+    _caller: Arc<Caller>,
+}
+
+impl AsRef<[u8]> for UnsentData {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+/// Stops after the largest valid request. The handler then refuses what it gets.
+async fn read_body(body: Body, share: &mut Share) -> Result<Vec<u8>, Status> {
+    let mut chunks = body.into_data_stream();
+
+    let mut bytes = Vec::new();
+    while bytes.len() <= BODY_BYTES_MAX
+        && let Some(chunk) =
+            chunks.try_next().await.map_err(|_| Status::cancelled("the request is incomplete"))?
+    {
+        bytes.extend_from_slice(&chunk);
+        if bytes.len() > LARGE_REQUEST_BYTES {
+            share.count_as_heavy()?;
+        }
+    }
+    Ok(bytes)
 }
 
 /// Returns the name of a request's call, and the right that it requires.

@@ -64,7 +64,8 @@ impl FakeAgent {
     pub(crate) async fn attach_over(channel: Channel, hello: internal::Hello) -> Result<FakeAgent, Status> {
         let (outgoing, outgoing_rx) = mpsc::channel(16);
         outgoing.send(internal::AgentMessage { message: Some(ToScheduler::Hello(hello)) }).await.unwrap();
-        let mut client = SessionServiceClient::new(channel);
+        let mut client = SessionServiceClient::new(channel)
+            .max_decoding_message_size(dray_model::limits::STATE_MESSAGE_BYTES_MAX);
         let incoming = client.attach(ReceiverStream::new(outgoing_rx)).await?.into_inner();
         let mut agent =
             FakeAgent { outgoing, incoming, welcome: Default::default(), assignment: Default::default() };

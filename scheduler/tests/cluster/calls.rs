@@ -239,7 +239,7 @@ async fn namespace_holds_workloads_until_it_is_deleted() {
     let mut client = NamespaceServiceClient::new(admin.clone());
     let mut workloads = WorkloadServiceClient::new(admin.clone());
     assert_eq!(reason(workloads.apply_workload(workload("web.shop", 0)).await), Reason::NotFound);
-    let spec = wire::NamespaceSpec { quota: Some(message!(Quota { disk: "1Gi" })) };
+    let spec = message!(NamespaceSpec { quota: message!(Quota { disk: "1Gi" }) });
     let namespace = wire::Namespace { spec: Some(spec), ..wire::Namespace::named("shop") };
     let stored = client.put_namespace(message!(PutNamespaceRequest { namespace: namespace })).await.unwrap();
     assert_eq!(stored.into_inner().spec.unwrap().quota.unwrap().disk, "1Gi");

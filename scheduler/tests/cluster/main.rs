@@ -10,6 +10,7 @@ mod coverage;
 mod disasters;
 mod endpoints;
 mod lab;
+mod largest;
 mod limits;
 mod membership;
 mod migrations;

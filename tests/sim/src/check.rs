@@ -101,6 +101,9 @@ pub enum InvariantViolation {
     /// A volume replication invariant was violated.
     #[error("volume replication invariant violated for {task}: {rule}")]
     Replica { task: TaskId, rule: &'static str },
+    /// A namespace has taken what belongs to another, or more than it may.
+    #[error("admission failed: {what}")]
+    TenantsCollide { what: String },
     /// Two schedulers applied the same Raft log entry with different results.
     #[error("schedulers diverged: log entry {index} produced different state changes")]
     Diverged { index: u64 },
@@ -302,6 +305,7 @@ impl InvariantChecker {
             self.nothing_is_done_twice(newest)?;
             self.replicas.check(newest, nodes)?;
             groups_are_atomic(newest)?;
+            crate::tenants::check(newest)?;
             migration_limits_hold(newest, &self.planning, &self.adopted_migrations)?;
             nothing_suspended_runs(newest, nodes, now_ms)?;
         }
@@ -690,14 +694,14 @@ fn unconverged_state(state: &State) -> Option<String> {
     let lost = state.nodes().values().find(|node| node.liveness == Liveness::Lost);
     let open = state.migrations().values().find(|m| !m.phase.is_final());
     let wanted = |w: &&dray_model::Workload| state.tasks_of(&w.name).count() != w.spec.replicas as usize;
-    let short = state.workloads().values().find(wanted);
+    let short = state.workloads().values().map(AsRef::as_ref).find(wanted);
     let idle = |task: &&Task| task.observed.phase != TaskPhase::Running && task.suspended.is_none();
     let idle = state.tasks().values().find(idle);
     let is_updated = |w: &&dray_model::Workload| {
         w.rollout.is_some()
             || state.tasks_of(&w.name).any(|task| task.revision != w.revision && task.suspended.is_none())
     };
-    let updated = state.workloads().values().find(is_updated);
+    let updated = state.workloads().values().map(AsRef::as_ref).find(is_updated);
     let stopping =
         state.checkpoints().values().find(|one| one.phase == CheckpointPhase::Taking && !one.leave_running);
     None.or_else(|| stopping.map(|one| format!("checkpoint {} is about to stop its task", one.name)))

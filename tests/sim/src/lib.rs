@@ -30,6 +30,7 @@ pub mod operator_errors;
 pub mod replicas;
 pub mod rng;
 pub mod scheduler;
+pub mod tenants;
 pub mod user;
 pub mod world;
 

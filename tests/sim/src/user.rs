@@ -8,6 +8,7 @@ use crate::check::InvariantViolation;
 use crate::fabric::{Fabric, Host, Packet, SimEvent};
 use crate::history::History;
 use crate::node::name;
+use crate::tenants;
 use dray_model::checkpoint::CheckpointOrigin;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::job::JobPolicy;
@@ -79,6 +80,8 @@ pub struct User {
     pub quiet: bool,
     /// Whether the user has stopped changing workloads and nodes, and only writes and reads the counter.
     pub counter_only: bool,
+    /// Whether [`tenants`] use the cluster too.
+    pub has_tenants: bool,
 }
 
 impl User {
@@ -100,6 +103,7 @@ impl User {
             deleting: BTreeMap::new(),
             quiet: false,
             counter_only: false,
+            has_tenants: false,
         }
     }
 
@@ -126,6 +130,9 @@ impl User {
         } else if fabric.rng.chance(400) {
             let op = self.random_op(fabric);
             self.submit(op, fabric);
+        } else if self.has_tenants {
+            let op = tenants::random_op(&mut fabric.rng);
+            self.submit_as(Some(tenants::USER.into()), op, fabric);
         }
     }
 
@@ -159,6 +166,11 @@ impl User {
             }
         } else {
             self.submit(job(self.version), fabric);
+        }
+        if self.has_tenants && self.quiet {
+            tenants::cleanup().into_iter().for_each(|op| self.submit(op, fabric));
+        } else if self.has_tenants {
+            self.submit(tenants::setup(), fabric);
         }
         self.submit(apply("web", 3, self.version, "restart"), fabric);
         self.submit(apply("db", 1, 0, "wait"), fabric);
@@ -251,8 +263,12 @@ impl User {
 
     /// Sends an operation once, without retries. Any outcome is acceptable.
     fn submit(&mut self, op: Op, fabric: &mut Fabric) {
+        self.submit_as(None, op, fabric);
+    }
+
+    fn submit_as(&mut self, by: Option<String>, op: Op, fabric: &mut Fabric) {
         let request_id = Some(format!("order-{}", self.number));
-        self.send_request(Some(Command { now_ms: 0, request_id, op, by: None }), fabric);
+        self.send_request(Some(Command { now_ms: 0, request_id, op, by }), fabric);
     }
 
     fn send_request(&mut self, command: Option<Command>, fabric: &mut Fabric) -> u64 {

@@ -24,7 +24,7 @@ pub(super) fn connect(
         is_sealed &= definition.is_on("internal")?;
         if is_external(definition)? {
             is_open = true;
-            cx.report.warn(definition, "services on an external network accept connections from every task in the cluster; other projects reach them as SERVICE.PROJECT");
+            cx.report.warn(definition, "services on an external network accept connections from every task in the cluster, unless their namespace is isolated; other projects reach them as SERVICE.PROJECT");
         }
     }
     let peers = add_peer_aliases(&own.iter().map(|(name, _)| *name).collect(), groups, spec)?;

@@ -23,9 +23,19 @@ pub(super) async fn top(agent: &AgentService, wanted: &TopRequest) -> Result<Top
 }
 
 fn process(facts: ProcessInfo) -> ContainerProcess {
-    let ProcessInfo { pid, parent, uid, state, threads, cpu_ms, resident_bytes, command } = facts;
+    let ProcessInfo { pid, parent, uid, state, threads, cpu_ms, resident_bytes, command, program } = facts;
     let cpu_time = duration(Duration::from_millis(cpu_ms));
-    ContainerProcess { pid, parent, uid, state: state.into(), threads, cpu_time, resident_bytes, command }
+    ContainerProcess {
+        pid,
+        parent,
+        uid,
+        state: state.into(),
+        threads,
+        cpu_time,
+        resident_bytes,
+        command,
+        program,
+    }
 }
 
 /// Reads the usage counters of all running containers of the given tasks. Tasks not on this node are skipped.

@@ -4,6 +4,7 @@ use dray_model::floating_ip::FloatingIpRequest;
 use dray_model::object::ip_pool::AddressRange;
 use dray_model::object::user::RoleBinding;
 use dray_model::peer::Peer;
+use dray_model::policy::PortRange;
 use dray_model::validate::Violation;
 use dray_model::{
     CpuMillis, MemoryBytes, WorkloadName, health, image, ingress, job, secret, selector, spec, update,
@@ -260,7 +261,7 @@ macro_rules! text_items {
         }
     )+};
 }
-text_items!(String, Peer, RoleBinding, AddressRange);
+text_items!(String, Peer, RoleBinding, AddressRange, PortRange);
 
 /// An affinity partner.
 impl Message for WorkloadName {

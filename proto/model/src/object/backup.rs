@@ -13,6 +13,7 @@ const BACKENDS: [&str; 7] = ["/", "s3:", "rest:http://", "rest:https://", "b2:",
 
 /// The desired state of a backup schedule.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct BackupScheduleSpec {
     pub repository: String,
     /// The short name of the secret that is restic's environment.

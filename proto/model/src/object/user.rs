@@ -109,6 +109,11 @@ impl UserSpec {
         self.roles.iter().any(|binding| binding.grants(role, namespace))
     }
 
+    /// Whether the user is bound by the namespaces' policies, and gets only a share of a scheduler's time.
+    pub fn is_tenant(&self) -> bool {
+        !self.grants(Role::Operator, None)
+    }
+
     /// Whether these roles allow everything that `other`'s do.
     pub fn includes(&self, other: &UserSpec) -> bool {
         other.roles.iter().all(|binding| self.grants(binding.role, binding.namespace.as_deref()))

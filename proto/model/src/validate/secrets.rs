@@ -8,7 +8,7 @@ use std::path::Path;
 /// Maximum total size of a secret's values, in bytes.
 pub const SECRET_BYTES_MAX: usize = 512 << 10;
 /// Maximum number of keys in a secret.
-const KEYS_MAX: usize = 256;
+pub const SECRET_KEYS_MAX: usize = 256;
 /// Maximum number of secret and config mounts (`files` entries) per container.
 const FILES_MAX: usize = 64;
 
@@ -36,7 +36,7 @@ fn check_secret(found: &mut Violations<'_>, id: &SecretId, entries: &SecretEntri
     }
     // An invalid key is often a misplaced secret value, so the message doesn't echo it.
     found.check(entries.keys().all(|key| is_key(key)), "data", KEY_RULE);
-    found.check(entries.len() <= KEYS_MAX, "data", format!("has more than {KEYS_MAX} keys"));
+    found.check(entries.len() <= SECRET_KEYS_MAX, "data", format!("has more than {SECRET_KEYS_MAX} keys"));
     let bytes: usize = entries.values().map(Vec::len).sum();
     let problem =
         format!("is larger than {} KiB: put large files into an image or a volume", SECRET_BYTES_MAX >> 10);

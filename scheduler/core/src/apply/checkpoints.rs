@@ -4,7 +4,7 @@
 //! node reboot fails the checkpoint in the same Raft log entry, and migrations are refused.
 
 use super::namespaces::check_within;
-use super::{tasks, workloads};
+use super::{network, tasks, workloads};
 use crate::checkpoints::{after_reboot, chain, over_replicated, restorable};
 use crate::command::{CheckpointRequest, ImportedCheckpoint};
 use crate::outcome::OpResult;
@@ -473,7 +473,8 @@ fn restore_as(
     if state.workload(workload).is_some() {
         return Err(Refusal::WorkloadExists { name: workload.clone() });
     }
-    let spec = single_task_spec(subject.spec);
+    let mut spec = workloads::with_default_limits(state, workload, single_task_spec(subject.spec));
+    network::unpublish_taken_ports(state, workload, &mut spec.template);
     workloads::check_new(state, workload, &subject.labels, &spec)?;
     let ip = tasks::allocate_ip(state)?;
     workloads::put_new(state, workload, &subject.labels, &spec);

@@ -2,8 +2,8 @@
 //! is assigned one of the workload's slots (task ordinals).
 
 use crate::place::{check_affinity, check_selector, check_taints};
-use crate::state::State;
-use dray_model::ids::{NodeName, TaskId};
+use crate::state::{Claim, State};
+use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::spec::WorkloadKind;
 use dray_model::{Node, Workload};
 use std::collections::BTreeMap;
@@ -11,12 +11,18 @@ use std::collections::BTreeMap;
 /// Recomputes the task ordinal (slot) of each eligible node for all daemon workloads. Call after nodes
 /// change.
 pub(super) fn reassign_slots(state: &mut State) {
-    let daemons = state.workloads().values().filter(|workload| workload.spec.kind == WorkloadKind::Daemon);
-    for daemon in daemons.cloned().collect::<Vec<_>>() {
-        let daemon_slots = assign_slots(state, &daemon);
-        if daemon_slots != daemon.daemon_slots {
-            state.put_workload(Workload { daemon_slots, ..daemon });
-        }
+    let daemons: Vec<_> = state.claimants(&Claim::Daemon).map(|daemon| daemon.name.clone()).collect();
+    for name in &daemons {
+        reassign_slots_of(state, name);
+    }
+}
+
+/// Like [`reassign_slots`], after one workload has changed.
+pub(super) fn reassign_slots_of(state: &mut State, name: &WorkloadName) {
+    let Some(workload) = state.workload(name) else { return };
+    let daemon_slots = assign_slots(state, workload);
+    if daemon_slots != workload.daemon_slots {
+        state.put_workload(Workload { daemon_slots, ..workload.clone() });
     }
 }
 

@@ -1,4 +1,4 @@
-//! Admits changes to namespaces, and deletes namespaces.
+//! Keeps objects out of namespaces that are gone, and deletes namespaces.
 //!
 //! ```text
 //! exists --delete--> deleting: its workloads stop --the last one is removed--> gone, with all else in it
@@ -7,7 +7,6 @@
 use super::{users, workloads};
 use crate::command::Op;
 use crate::outcome::{OpResult, Reply};
-use crate::quota;
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::object::user::Role;
@@ -16,25 +15,14 @@ use dray_model::secret::{SecretId, SecretKind};
 use dray_model::{CheckpointPhase, namespace};
 use std::collections::BTreeSet;
 
-/// Applies `op`, unless it adds something to a namespace that doesn't exist, is being deleted or has no quota left.
-/// Only the result counts, so the order of a transaction's steps doesn't matter.
-pub(super) fn admit(state: &mut State, op: &Op, apply: fn(&mut State, &Op) -> OpResult) -> OpResult {
-    let names = added_to(op);
-    if names.is_empty() {
-        return apply(state, op);
-    }
-    for name in names.iter().filter(|name| state.namespace(name).is_some() || !creates(op, name)) {
-        check_open(state, name)?;
-    }
-    let mut draft = state.clone();
-    let reply = apply(&mut draft, op)?;
-    for name in names {
-        if let Some(spec) = draft.namespace(name).and_then(|object| object.definition.spec.as_namespace()) {
-            quota::check(state, &draft, name, spec.quota)?;
+/// Refuses an operation that adds something to a namespace that doesn't exist or is being deleted.
+pub(super) fn check_all_open(state: &State, op: &Op) -> Result<(), Refusal> {
+    for name in added_to(op) {
+        if state.namespace(name).is_some() || !creates(op, name) {
+            check_open(state, name)?;
         }
     }
-    *state = draft;
-    Ok(reply)
+    Ok(())
 }
 
 /// Refuses a namespace that doesn't exist or is being deleted.

@@ -1,12 +1,10 @@
-//! Validates published ports and network policy names.
+//! Published ports and the names in network policies.
 
 use crate::refusal::Refusal;
-use crate::state::State;
-use dray_model::Workload;
+use crate::state::{Claim, State};
 use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::peer::Peer;
-use dray_model::spec::WorkloadSpec;
-use dray_model::validate::Violation;
+use dray_model::spec::{Template, WorkloadSpec};
 
 /// Refuses `node` as a workload name, because in a network policy's `allowFrom` it means the nodes' host
 /// processes.
@@ -18,27 +16,22 @@ pub(super) fn check_name(name: &WorkloadName) -> Result<(), Refusal> {
     Err(Refusal::invalid("metadata.name", problem))
 }
 
-/// Refuses to publish a port that another workload has published.
-pub(super) fn check_ports(state: &State, name: &WorkloadName, spec: &WorkloadSpec) -> Result<(), Refusal> {
-    let mut violations = Vec::new();
-    for (field, (protocol, port)) in spec.template.published_ports() {
-        let has = |other: &&Workload| {
-            other.name != *name
-                && other.spec.template.published_ports().any(|(_, its)| its == (protocol, port))
-        };
-        let Some(Workload { name: other, deleting, .. }) = state.workloads().values().find(has) else {
-            continue;
-        };
-        let problem = match deleting {
-            true => {
-                format!("port {port} is in use until the last task of deleted workload {other} has stopped")
-            }
-            false => format!("port {port} is already published by workload {other}"),
-        };
-        let field = format!("{field}.publish");
-        violations.push(Violation { field, problem: format!("{problem}; choose another port") });
+/// Stops an old template from publishing the ports that other workloads have now.
+pub(super) fn unpublish_taken_ports(state: &mut State, name: &WorkloadName, template: &mut Template) {
+    let mut taken = Vec::new();
+    for port in template.containers.iter_mut().flat_map(|container| &mut container.ports) {
+        let is_taken =
+            |number: &mut u16| state.rival(&Claim::Port(port.protocol, *number), name.as_str()).is_some();
+        taken.extend(port.publish.take_if(is_taken));
     }
-    Refusal::check_violations(violations)
+
+    if !taken.is_empty() {
+        state.warn(
+            name,
+            "PortsTaken",
+            format!("not publishing the ports {taken:?}, which other workloads have"),
+        );
+    }
 }
 
 /// Returns a warning if a new workload's DNS name shadows a task of another workload.

@@ -32,6 +32,11 @@ pub(super) fn put(state: &mut State, definition: &ObjectDefinition) -> OpResult 
     };
     state.put_object(object);
     state.info(&key, &format!("{change:?}"), format!("{key} was applied"));
+    if change == WorkloadChange::Created
+        && let Some(("namespace", name)) = key.split_once('/')
+    {
+        state.forget_history(name);
+    }
     Ok(Reply::Object { change })
 }
 

@@ -6,11 +6,11 @@ use crate::command::SecretWrite;
 use crate::outcome::OpResult;
 use crate::outcome::{Reply, WorkloadChange};
 use crate::refusal::Refusal;
-use crate::state::State;
+use crate::state::{Claim, State};
 use dray_model::secret::{OnChange, PutMode, SealedValue, SealedValues, SecretId, SecretKind, SecretRef};
 use dray_model::spec::{EnvVar, Template, WorkloadSpec};
 use dray_model::update::RevisionOrigin;
-use dray_model::validate::{SECRET_BYTES_MAX, Violation};
+use dray_model::validate::{SECRET_BYTES_MAX, SECRET_KEYS_MAX, Violation};
 use dray_model::{Workload, WorkloadName};
 use std::collections::BTreeSet;
 
@@ -77,15 +77,16 @@ pub(super) fn delete(state: &mut State, id: &SecretId) -> OpResult {
 /// happens if the revision for a secret change was deferred or rolled back. Returns the reply to the whole
 /// apply request.
 pub(super) fn refresh_pins(state: &mut State, name: &WorkloadName, reply: Reply) -> Reply {
-    let Some(workload) = state.workload(name).filter(|workload| !workload.spec.kind.is_job()).cloned() else {
+    let has_pins = |workload: &&Workload| {
+        !workload.spec.kind.is_job() && workload.spec.template.sources().next().is_some()
+    };
+    let Some(workload) = state.workload(name).filter(has_pins).cloned() else {
         return reply;
     };
     let present = state.template(name, workload.revision);
     let template = present.map(|present| state.with_secrets_pinned(&present.without_pins()));
     match (template.and_then(|template| revise(state, &workload, template)), reply) {
-        (Some(_), Reply::Workload { change: WorkloadChange::Unchanged, warnings, .. }) => {
-            updated(workload.spec, warnings)
-        }
+        (Some(_), Reply::Workload { change: WorkloadChange::Unchanged, warnings, .. }) => updated(warnings),
         (_, reply) => reply,
     }
 }
@@ -115,7 +116,7 @@ pub(super) fn check_sources(state: &State, template: &Template) -> Result<(), Re
 
 /// Warns about unprotected passwords in a spec, unless the previous spec had the same problem.
 pub(super) fn warnings(old: Option<&WorkloadSpec>, new: &WorkloadSpec) -> Vec<String> {
-    let previous = old.map(exposures).unwrap_or_default();
+    let previous: BTreeSet<String> = old.into_iter().flat_map(exposures).collect();
     exposures(new).into_iter().filter(|warning| !previous.contains(warning)).collect()
 }
 
@@ -170,6 +171,13 @@ fn check_text(source: &SecretRef, values: &SealedValues) -> Result<(), String> {
 /// Checks a secret's total size. The per-request limit is not enough, because keys can be added one request
 /// at a time.
 fn check_size(values: &SealedValues) -> Result<(), Refusal> {
+    if values.len() > SECRET_KEYS_MAX {
+        return Err(Refusal::invalid(
+            "data",
+            format!("has more than {SECRET_KEYS_MAX} keys together with the existing ones"),
+        ));
+    }
+
     if values.iter().map(|(key, value)| key.len() + value.ciphertext.len()).sum::<usize>() <= STORED_BYTES_MAX
     {
         return Ok(());
@@ -184,10 +192,8 @@ fn propagate_change(
     difference: &SecretChange<'_>,
     deferred: &BTreeSet<WorkloadName>,
 ) -> Vec<String> {
-    let uses =
-        |workload: &&Workload| workload.spec.template.sources().any(|source| source.id == *difference.id);
-    let users: Vec<Workload> =
-        state.workloads().values().filter(|workload| !workload.deleting).filter(uses).cloned().collect();
+    let users = state.claimants(&Claim::Secret(difference.id.clone()));
+    let users: Vec<Workload> = users.filter(|workload| !workload.deleting).cloned().collect();
     let mut effects = Vec::new();
     for workload in users {
         let name = &workload.name;

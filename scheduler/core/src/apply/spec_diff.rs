@@ -1,14 +1,30 @@
-//! Lists the changed fields of a workload for its update event. Values are omitted because environment
+//! Lists the changed fields of a workload or another object. Values are omitted because environment
 //! variables may hold passwords.
 
 use dray_model::Workload;
+use dray_model::object::ObjectDefinition;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
 /// The paths of the fields that differ between two versions of a workload, such as
 /// `template.containers[0].image`.
 pub(super) fn changed_fields(old: &Workload, new: &Workload) -> Vec<String> {
-    let mut fields = differences("", &json!(old.spec), &json!(new.spec));
+    let mut fields = Vec::new();
+    if old.spec != new.spec {
+        fields = differences("", &json!(old.spec), &json!(new.spec));
+    }
+    fields.extend((old.labels != new.labels).then(|| "labels".to_owned()));
+    fields
+}
+
+/// Like [`changed_fields`], for a declarative object. A manifest replaces the whole spec, so this also shows what it
+/// has left out.
+pub fn changed_object_fields(old: &ObjectDefinition, new: &ObjectDefinition) -> Vec<String> {
+    // The first part of a path is the kind.
+    let paths = differences("", &json!(old.spec), &json!(new.spec));
+    let mut fields: Vec<String> =
+        paths.iter().filter_map(|path| Some(path.split_once('.')?.1.into())).collect();
+
     fields.extend((old.labels != new.labels).then(|| "labels".to_owned()));
     fields
 }

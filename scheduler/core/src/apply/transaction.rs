@@ -5,56 +5,59 @@
 
 use super::apply_op;
 use crate::command::Op;
-use crate::outcome::{OpResult, Reply};
+use crate::outcome::{Change, OpResult, Reply};
 use crate::refusal::Refusal;
-use crate::state::State;
+use crate::state::{Claim, State};
 use dray_model::WorkloadName;
+use dray_model::limits::{COMMAND_BYTES_MAX, stored_bytes};
 use std::collections::BTreeSet;
 
-/// Applies the steps to a clone of the state, which replaces the state if no step is refused. The steps after
-/// a refused one are still tried, so that the user learns of all problems at once.
+/// Applies all steps, also those after a refused one, so that the user learns of all problems at once. `state` is
+/// admission's draft, which a refusal discards.
 pub(super) fn apply(state: &mut State, steps: &[Op]) -> OpResult {
-    let mut draft = state.clone();
-    draft.set_upcoming(steps.iter().flat_map(applied_workloads).collect());
-    let (mut replies, mut refusals) = (Vec::new(), Vec::new());
+    state.set_upcoming(steps.iter().filter_map(Op::applied_workload).cloned().collect());
+
+    let mut replies = Vec::new();
+    let mut refusals = Vec::new();
+    let mut rewrites = Rewrites::default();
     for (index, step) in steps.iter().enumerate() {
-        match apply_op(&mut draft, step) {
+        let earlier_changes = state.changes().len();
+        match apply_op(state, step) {
             Ok(reply) => replies.push(reply),
             Err(refusal) => refusals.push((index, refusal)),
         }
+        rewrites.count(state, &state.changes()[earlier_changes..])?;
     }
-    draft.set_upcoming(BTreeSet::new());
+
+    state.set_upcoming(BTreeSet::new());
     if refusals.is_empty() {
-        refusals.extend(
-            steps
-                .iter()
-                .enumerate()
-                .filter_map(|(index, step)| Some((index, check_routes(state, &draft, step).err()?))),
-        );
+        Ok(Reply::Transaction { replies })
+    } else {
+        Err(Refusal::Transaction { refusals })
     }
-    if !refusals.is_empty() {
-        return Err(Refusal::Transaction { refusals });
-    }
-    *state = draft;
-    Ok(Reply::Transaction { replies })
 }
 
-/// Checks the routes that a step has changed against the result of the whole transaction.
-fn check_routes(before: &State, after: &State, step: &Op) -> Result<(), Refusal> {
-    for new in applied_workloads(step).iter().filter_map(|name| after.workload(name)) {
-        if before.workload(&new.name).is_none_or(|old| old.spec.ingress != new.spec.ingress) {
-            crate::ingress::check_routes(after, &new.name, &new.spec)?;
+/// A changed secret rewrites the workloads that use it. Without a limit on repeated rewrites, a transaction would
+/// take quadratic time.
+#[derive(Default)]
+struct Rewrites {
+    workloads: BTreeSet<WorkloadName>,
+    repeated_bytes: u64,
+}
+
+impl Rewrites {
+    fn count(&mut self, state: &State, changes: &[Change]) -> Result<(), Refusal> {
+        for change in changes {
+            let Change::Secret(id) = change else { continue };
+            for workload in state.claimants(&Claim::Secret(id.clone())) {
+                if !self.workloads.insert(workload.name.clone()) {
+                    self.repeated_bytes += stored_bytes(&state.tables().templates.get(&workload.name));
+                }
+            }
         }
-    }
-    Ok(())
-}
 
-/// Returns the workloads that an operation creates or updates from a spec.
-fn applied_workloads(op: &Op) -> Vec<WorkloadName> {
-    if let Op::ApplyWorkload { name, .. } = op {
-        return vec![name.clone()];
+        if self.repeated_bytes > COMMAND_BYTES_MAX { Err(Refusal::CommandTooLarge) } else { Ok(()) }
     }
-    op.nested().iter().flat_map(applied_workloads).collect()
 }
 
 #[cfg(test)]

@@ -1,9 +1,11 @@
 //! Rolling updates: starting, completing, failing, pausing and rolling back revisions.
 
-use super::daemons::reassign_slots;
+use super::daemons::reassign_slots_of;
+use super::network::unpublish_taken_ports;
 use super::stale;
 use super::workloads::{check_feasible, editable, unchanged, updated};
 use crate::outcome::{OpResult, Reply};
+use crate::quota;
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::ids::WorkloadName;
@@ -119,14 +121,28 @@ pub(super) fn fail(state: &mut State, name: &WorkloadName, revision: u64, failur
     let template = template.filter(|(_, template)| Some(template) != present);
     let what = format!("revision {revision} failed: {}: {}", failure.task, failure.reason);
     let Some((to, template)) = template else {
-        let rollout = workload.rollout.map(|rollout| Rollout { paused: true, ..rollout });
-        state.put_workload(Workload { rollout, ..workload });
-        state.warn(name, "UpdateStopped", what);
-        return Ok(Reply::Done);
+        return Ok(stop_update(state, workload, what));
     };
-    state.warn(name, "RolledBack", format!("{what}; rolling back to revision {to}"));
-    roll_back(state, &workload, (to, template), RevisionOrigin::Rollback { to });
+
+    // A user can make a revision fail, and may have spent the quota that the previous one needs.
+    let mut draft = state.clone();
+    draft.warn(name, "RolledBack", format!("{what}; rolling back to revision {to}"));
+    roll_back(&mut draft, &workload, (to, template), RevisionOrigin::Rollback { to });
+    if let Err(refusal) = quota::check(state, &draft, name.namespace()) {
+        return Ok(stop_update(state, workload, format!("{what}; can't roll back: {refusal}")));
+    }
+
+    *state = draft;
     Ok(Reply::Done)
+}
+
+fn stop_update(state: &mut State, workload: Workload, message: String) -> Reply {
+    let name = workload.name.clone();
+    let rollout = workload.rollout.map(|rollout| Rollout { paused: true, ..rollout });
+
+    state.put_workload(Workload { rollout, ..workload });
+    state.warn(&name, "UpdateStopped", message);
+    Reply::Done
 }
 
 /// Rolls back to revision `to` at a user's request. Defaults to the latest earlier revision that didn't fail.
@@ -149,7 +165,7 @@ pub(super) fn undo(state: &mut State, name: &WorkloadName, to: Option<u64>) -> O
     roll_back(state, &old, (to, template), RevisionOrigin::Undo { to });
     let revision = old.revision + 1;
     state.info(name, "Undone", format!("rolled back to revision {to} as revision {revision}"));
-    Ok(updated(old.spec, Vec::new()))
+    Ok(updated(Vec::new()))
 }
 
 /// Creates a new workload revision that equals an earlier one, including its container image digests.
@@ -161,11 +177,15 @@ fn roll_back(state: &mut State, old: &Workload, (to, pinned): (u64, Arc<Template
             container.image.clone_from(known.secondary_images.get(&container.name).unwrap_or(&known.image));
         }
     }
+    // An automatic rollback can't be refused.
+    if let RevisionOrigin::Rollback { .. } = origin {
+        unpublish_taken_ports(state, &old.name, &mut template);
+    }
     state.keep_template(&old.name, revision, pinned);
     let spec = WorkloadSpec { template, ..old.spec.clone() };
     let etag = state.applied().to_string();
     put_revision(state, old, Workload { spec, revision, etag, ..old.clone() }, origin);
-    reassign_slots(state);
+    reassign_slots_of(state, &old.name);
 }
 
 /// Pauses or resumes a rolling update.
@@ -181,7 +201,7 @@ pub(super) fn set_paused(state: &mut State, name: &WorkloadName, paused: bool) -
     state.put_workload(Workload { rollout, etag, ..old.clone() });
     let reason = if paused { "UpdatePaused" } else { "UpdateResumed" };
     state.info(name, reason, format!("revision: {}", old.revision));
-    Ok(updated(old.spec, Vec::new()))
+    Ok(updated(Vec::new()))
 }
 
 /// Returns the workload if its rollout to `revision` is in progress and not paused.

@@ -1,7 +1,7 @@
 //! Creates, updates, scales, restarts and deletes workloads.
 
 use super::checkpoints::forget_failed;
-use super::daemons::{assign_slots, reassign_slots};
+use super::daemons::{assign_slots, reassign_slots_of};
 use super::jobs::put_run;
 use super::spec_diff::changed_fields;
 use super::updates::put_revision;
@@ -10,13 +10,13 @@ use crate::outcome::{OpResult, Reply, WorkloadChange};
 use crate::place::{TaskRequirements, capacity_warning, check_capacity, rule_warnings};
 use crate::refusal::Refusal;
 use crate::state::State;
-use crate::{floating_ips, ingress};
-use dray_model::ids::{NodeName, TaskId, WorkloadName};
+use crate::{floating_ips, ingress, quota};
+use dray_model::ids::{NodeName, WorkloadName};
 use dray_model::resources::MemoryBytes;
 use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadKind, WorkloadSpec};
 use dray_model::update::RevisionOrigin;
 use dray_model::validate::{Violation, violations};
-use dray_model::{Node, Volume, VolumeId, Workload};
+use dray_model::{Node, Volume, Workload};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -26,34 +26,72 @@ pub(super) fn apply(
     labels: &Labels,
     spec: &WorkloadSpec,
 ) -> OpResult {
-    check_fields(name, labels, spec)?;
-    let spec = &with_autoscaled_replicas(spec, state.workload(name));
+    let written = spec;
+    let spec = with_default_limits(state, name, written.clone());
+    check_fields(name, labels, &spec)?;
+    let spec = with_autoscaled_replicas(spec, state.workload(name));
     if state.workload(name).is_none() {
-        return create(state, name, labels, spec);
+        return create(state, name, labels, &spec);
     }
     let old = editable(state, name)?;
-    check_same_kind(&old.spec, spec)?;
+    check_same_kind(&old.spec, &spec)?;
     if old.spec.template != spec.template {
         // Only checked for a changed template: after a rollback, the current one may request less than the
         // volumes' size.
         check_sizes(state, name, &spec.template)?;
     }
-    if old.labels == *labels && old.spec == *spec {
-        let warnings = warnings(state, name, Some(&old.spec), spec);
-        return Ok(Reply::Workload { change: WorkloadChange::Unchanged, previous: None, warnings });
+    if old.labels == *labels && old.spec == spec {
+        let warnings = warnings(state, name, Some(&old.spec), &spec);
+        return Ok(Reply::Workload { change: WorkloadChange::Unchanged, warnings });
     }
-    update(state, old, labels.clone(), spec.clone())
+
+    let warning = default_limits_warning(&old.spec, written, &spec);
+    let mut reply = update(state, old, labels.clone(), spec)?;
+    if let Reply::Workload { warnings, .. } = &mut reply {
+        warnings.extend(warning);
+    }
+    Ok(reply)
+}
+
+/// Warns if the namespace's defaults change an existing container, because the manifest doesn't show that.
+fn default_limits_warning(old: &WorkloadSpec, written: &WorkloadSpec, new: &WorkloadSpec) -> Option<String> {
+    let containers = old.template.containers.iter().zip(&written.template.containers);
+    for ((old, written), new) in containers.zip(&new.template.containers) {
+        let mut with_old_limits = written.resources;
+        with_old_limits.default_limits(old.resources.limits);
+
+        if new.resources != written.resources && new.resources != with_old_limits {
+            return Some(format!(
+                "the limits of container {} change to the namespace's `defaultLimits`",
+                new.name
+            ));
+        }
+    }
+    None
+}
+
+pub(super) fn with_default_limits(
+    state: &State,
+    name: &WorkloadName,
+    mut spec: WorkloadSpec,
+) -> WorkloadSpec {
+    if let Some(namespace) = state.namespace_spec(name.namespace()) {
+        for container in &mut spec.template.containers {
+            container.resources.default_limits(namespace.default_limits);
+        }
+    }
+    spec
 }
 
 /// Keeps the autoscaler's current replica count when a manifest is applied. Zero replicas disable
 /// autoscaling.
-fn with_autoscaled_replicas(spec: &WorkloadSpec, old: Option<&Workload>) -> WorkloadSpec {
+fn with_autoscaled_replicas(spec: WorkloadSpec, old: Option<&Workload>) -> WorkloadSpec {
     let present = old.map(|old| old.spec.replicas).filter(|replicas| *replicas > 0);
     let scaled = spec
         .autoscaling
         .filter(|_| spec.replicas > 0)
         .map(|policy| policy.clamp(present.unwrap_or(spec.replicas)));
-    WorkloadSpec { replicas: scaled.unwrap_or(spec.replicas), ..spec.clone() }
+    WorkloadSpec { replicas: scaled.unwrap_or(spec.replicas), ..spec }
 }
 
 pub(super) fn scale(state: &mut State, name: &WorkloadName, replicas: u32) -> OpResult {
@@ -75,7 +113,7 @@ pub(super) fn restart(state: &mut State, name: &WorkloadName) -> OpResult {
     let (revision, etag) = (old.revision + 1, state.applied().to_string());
     put_next(state, &old, Workload { revision, etag, ..old.clone() }, RevisionOrigin::Restart);
     state.info(name, "Restarting", format!("revision: {revision}"));
-    Ok(updated(old.spec, Vec::new()))
+    Ok(updated(Vec::new()))
 }
 
 /// Marks a workload for deletion, which stops its tasks. Unless `volumes` is set, its volumes are kept for a
@@ -89,7 +127,7 @@ pub(super) fn delete(state: &mut State, name: &WorkloadName, volumes: bool) -> O
     let etag = state.applied().to_string();
     state.put_workload(Workload { deleting: true, discards_volumes, etag, ..old.clone() });
     state.info(name, "Deleting", "stopping all tasks");
-    Ok(updated(old.spec, Vec::new()))
+    Ok(updated(Vec::new()))
 }
 
 /// Removes a deleted workload once all its tasks are gone.
@@ -110,15 +148,12 @@ pub(super) fn remove(state: &mut State, name: &WorkloadName) -> OpResult {
 fn create(state: &mut State, name: &WorkloadName, labels: &Labels, spec: &WorkloadSpec) -> OpResult {
     check_feasible(state, &spec.template)?;
     network::check_name(name)?;
-    network::check_ports(state, name, spec)?;
-    floating_ips::check_request(state, name, spec)?;
-    ingress::check_routes(state, name, spec)?;
     let mut warnings = warnings(state, name, None, spec);
     put_new(state, name, labels, spec);
     if !spec.kind.is_job() && state.require_workload(name)?.service_ip.is_none() {
         warnings.push("the service IP range is exhausted, so the workload has no service IP; delete others, and create it again".into());
     }
-    Ok(Reply::Workload { change: WorkloadChange::Created, previous: None, warnings })
+    Ok(Reply::Workload { change: WorkloadChange::Created, warnings })
 }
 
 /// Validates a new workload whose spec comes from elsewhere, such as a checkpoint.
@@ -129,6 +164,7 @@ pub(super) fn check_new(
     spec: &WorkloadSpec,
 ) -> Result<(), Refusal> {
     check_fields(name, labels, spec)?;
+    network::check_name(name)?;
     check_feasible(state, &spec.template)
 }
 
@@ -188,8 +224,9 @@ fn has_failed_or_finished(state: &State, old: &Workload) -> bool {
 
 fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) -> OpResult {
     let is_other = old.spec.template != spec.template;
-    let in_place =
-        old.spec.template.can_update_in_place(&spec.template) && !has_failed_or_finished(state, &old);
+    let in_place = old.spec.template.can_update_in_place(&spec.template)
+        && !has_failed_or_finished(state, &old)
+        && !quota::needs_new_tasks(state, &old, &spec.template);
     let (retemplated, adjusted) = (is_other && !in_place, is_other && in_place);
     if retemplated || adjusted {
         check_feasible(state, &spec.template)?;
@@ -197,14 +234,7 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
     if adjusted {
         volume_expansion::check(state, &old, &spec.template)?;
     }
-    network::check_ports(state, &old.name, &spec)?;
-    if old.spec.ingress != spec.ingress {
-        ingress::check_routes(state, &old.name, &spec)?;
-    }
     let is_readdressed = old.spec.floating_ip != spec.floating_ip;
-    if is_readdressed || spec.replicas > old.spec.replicas {
-        floating_ips::check_request(state, &old.name, &spec)?;
-    }
     let mut warnings = warnings(state, &old.name, Some(&old.spec), &spec);
     // A cron workload uses the new template from its next run; the active run isn't disturbed.
     let is_new_revision = (retemplated || is_readdressed) && spec.kind != WorkloadKind::Cron;
@@ -229,13 +259,13 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
         true => put_next(state, &old, new, RevisionOrigin::Apply),
         false => state.put_workload(new),
     }
-    reassign_slots(state);
+    reassign_slots_of(state, &old.name);
     state.info(&old.name, "Updated", message);
     if adjusted {
         state.info(&old.name, "UpdatedInPlace", "applied the new values to the running tasks");
         warnings.extend(overcommit_warning(state, &old.name));
     }
-    Ok(updated(old.spec, warnings))
+    Ok(updated(warnings))
 }
 
 /// Returns a warning if an in-place resource increase has overcommitted any of the workload's nodes.
@@ -371,10 +401,10 @@ fn volumes_of(
     slots: Range<u32>,
     is_meant: impl Fn(&Volume) -> bool,
 ) -> Option<String> {
-    let slots = slots.map(|slot| TaskId { workload: name.clone(), slot });
-    let volumes: Vec<String> = slots
-        .flat_map(|slot| state.volumes().of_slot(&slot).collect::<Vec<_>>())
-        .filter(|volume| is_meant(volume))
+    let volumes: Vec<String> = state
+        .volumes()
+        .of_workload(name)
+        .filter(|volume| slots.contains(&volume.id.task.slot) && !volume.id.is_detached() && is_meant(volume))
         .map(|volume| volume.id.to_string())
         .collect();
     let named = volumes.iter().take(3).cloned().collect::<Vec<_>>().join(", ");
@@ -387,10 +417,7 @@ fn volumes_of(
 
 /// Refuses a template that would shrink existing volumes, because a mounted file system can't shrink.
 fn check_sizes(state: &State, name: &WorkloadName, template: &Template) -> Result<(), Refusal> {
-    let first = TaskId { workload: name.clone(), slot: 0 };
-    let theirs = state.volumes().records().range(VolumeId { task: first, name: String::new() }..);
-    let theirs = theirs.map(|(_, volume)| volume).take_while(|volume| volume.id.task.workload == *name);
-    let theirs: Vec<&Volume> = theirs.collect();
+    let theirs: Vec<&Volume> = state.volumes().of_workload(name).collect();
     let mut violations = Vec::new();
     for (field, wanted) in template.volume_fields() {
         let larger =
@@ -464,9 +491,9 @@ fn check_size(state: &State, template: &Template) -> Result<(), Refusal> {
 }
 
 pub(super) fn unchanged() -> Reply {
-    Reply::Workload { change: WorkloadChange::Unchanged, previous: None, warnings: Vec::new() }
+    Reply::Workload { change: WorkloadChange::Unchanged, warnings: Vec::new() }
 }
 
-pub(super) fn updated(previous: WorkloadSpec, warnings: Vec<String>) -> Reply {
-    Reply::Workload { change: WorkloadChange::Updated, previous: Some(Box::new(previous)), warnings }
+pub(super) fn updated(warnings: Vec<String>) -> Reply {
+    Reply::Workload { change: WorkloadChange::Updated, warnings }
 }

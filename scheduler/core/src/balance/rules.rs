@@ -48,7 +48,11 @@ pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
 }
 
 fn migratable(state: &State) -> impl Iterator<Item = &Workload> {
-    state.workloads().values().filter(|workload| workload.spec.kind != WorkloadKind::Daemon)
+    state
+        .workloads()
+        .values()
+        .map(|workload| &**workload)
+        .filter(|workload| workload.spec.kind != WorkloadKind::Daemon)
 }
 
 fn running<'a>(

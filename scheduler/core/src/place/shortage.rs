@@ -41,7 +41,9 @@ pub(crate) fn capacity_warning(
                 tally.count(&node.name, blocker);
                 break;
             }
-            (free, missing) = (free.minus(needs.amounts), missing - 1);
+            free = free.minus(needs.amounts);
+            // Tasks without requests all fit where one does.
+            missing = if needs.amounts == ResourceAmounts::default() { 0 } else { missing - 1 };
         }
     }
     match missing {

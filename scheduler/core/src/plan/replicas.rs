@@ -9,9 +9,12 @@ use dray_model::spec::WorkloadKind;
 use dray_model::{DesiredState, Task, TaskPhase, Workload};
 
 pub(super) fn plan_slots(state: &State, plan: &mut Plan) {
+    // Steps that would be refused must not fill every plan.
+    let mut free_addresses = state.tables().addresses.free();
+
     for workload in state.unsettled() {
         plan_surplus(state, workload, plan);
-        plan_missing(state, workload, plan);
+        plan_missing(state, workload, &mut free_addresses, plan);
         if workload.deleting && state.tasks_of(&workload.name).next().is_none() {
             let op = Op::RemoveWorkload { name: workload.name.clone() };
             plan.push(op, "the workload was deleted and has no tasks left");
@@ -27,13 +30,14 @@ fn plan_surplus(state: &State, workload: &Workload, plan: &mut Plan) {
     surplus.filter(|task| !is_kept(task)).for_each(|task| plan_removal(state, task, &reason, plan));
 }
 
-fn plan_missing(state: &State, workload: &Workload, plan: &mut Plan) {
+fn plan_missing(state: &State, workload: &Workload, free_addresses: &mut usize, plan: &mut Plan) {
     let slots = workload.slots();
     let mut filled = state.tasks_of(&workload.name).map(|task| task.id.slot).peekable();
     for &slot in &slots {
         while filled.next_if(|other| *other < slot).is_some() {}
         let is_filled = filled.next_if_eq(&slot).is_some();
-        if !is_filled && !plan.is_full() {
+        if !is_filled && !plan.is_full() && *free_addresses > 0 {
+            *free_addresses -= 1;
             let id = TaskId { workload: workload.name.clone(), slot };
             let op = Op::CreateTask { workload: workload.name.clone(), slot };
             plan.push_for(&id, op, format!("desired task count is {}", slots.len()));

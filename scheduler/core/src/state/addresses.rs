@@ -36,11 +36,20 @@ impl AddressPool {
         self.taken.len()
     }
 
+    /// Returns how many more addresses can be allocated.
+    pub(crate) fn free(&self) -> usize {
+        (self.cidr.hosts() as usize + self.left.len()).saturating_sub(self.taken.len())
+    }
+
     /// Allocates a free address. Returns `None` if the range is exhausted.
     pub(crate) fn allocate(&mut self) -> Option<Ipv4Addr> {
         let hosts = self.cidr.hosts();
+        if self.taken.len() >= hosts as usize {
+            return self.take_retained();
+        }
+
         let free = (self.next..=hosts).chain(1..self.next).find(|index| !self.taken.contains(index));
-        let Some(index) = free else { return self.take_retained() };
+        let index = free?;
         self.taken.insert(index);
         self.next = if index == hosts { 1 } else { index + 1 };
         self.cidr.host(index)

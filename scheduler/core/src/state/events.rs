@@ -1,12 +1,12 @@
 //! The cluster's event log: what happened, and which user caused it.
 //!
 //! Noisy objects must not evict rare, important events. Repeated events are therefore deduplicated with a
-//! counter, and each object and each object kind has its own retention limit. Events caused by users count
+//! counter, and each object, namespace and kind has its own retention limit. Events caused by users count
 //! against separate limits from system events.
 
-use dray_model::VolumeId;
 use dray_model::event::{Event, shorten};
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
+use dray_model::{VolumeId, namespace};
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -15,6 +15,8 @@ use std::sync::Arc;
 const EVENTS_PER_OBJECT: usize = 100;
 /// Number of events retained per object kind, including events of deleted objects.
 const EVENTS_PER_KIND: usize = 10_000;
+/// Number of events retained per namespace other than `default`, so that none can push out all others.
+const EVENTS_PER_NAMESPACE: usize = 2500;
 /// Deduplication window. A new event is merged only if two identical events are among this many of its
 /// object's latest events, and the later one is at most [`REPEAT_WITHIN_MS`] old. So when a sequence of
 /// events repeats, its first occurrence stays unmerged. A user's event is merged only into the object's very
@@ -71,9 +73,9 @@ pub struct EventLog {
 /// Identifies a set of events that share a retention limit.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct RetentionBucket {
-    /// What the events that share this retention limit are about: an object such as `task/web-0`, or a kind
-    /// such as `task`.
-    name: String,
+    /// What the events that share this retention limit are about: an object such as `task/web-0`, a kind
+    /// such as `task`, or a namespace such as `.shop`.
+    name: Arc<str>,
     by_users: bool,
 }
 
@@ -100,15 +102,29 @@ impl EventLog {
     pub(super) fn push(&mut self, mut event: Event) -> u64 {
         shorten(&mut event.message, MESSAGE_BYTES_MAX);
         let position = self.kept.get_max().map_or(0, |(last, _)| last + 1);
-        let [object, kind] = buckets_of(&event);
-        if let Some(earlier) = self.repeated_by(&event, &object).and_then(|at| self.remove(at)) {
+        let buckets = buckets_of(&event);
+        let (object, _) = &buckets[0];
+        if let Some(earlier) = self.repeated_by(&event, object).and_then(|at| self.remove(at)) {
             event.first_ms = if earlier.repeats == 0 { earlier.at_ms } else { earlier.first_ms };
             event.repeats = earlier.repeats + 1;
         }
         self.insert(position, event.into());
-        self.trim(&object, EVENTS_PER_OBJECT);
-        self.trim(&kind, EVENTS_PER_KIND);
+        for (bucket, limit) in &buckets {
+            self.trim(bucket, *limit);
+        }
         position
+    }
+
+    /// Removes a namespace's events from before the log entry at `index`.
+    pub(super) fn forget(&mut self, namespace: &str, index: u64) {
+        for by_users in [false, true] {
+            let bucket = RetentionBucket { name: format!(".{namespace}").into(), by_users };
+            for position in self.buckets.get(&bucket).cloned().unwrap_or_default() {
+                if self.get(position).is_some_and(|event| event.index < index) {
+                    self.remove(position);
+                }
+            }
+        }
     }
 
     fn repeated_by(&self, new: &Event, object: &RetentionBucket) -> Option<u64> {
@@ -129,7 +145,7 @@ impl EventLog {
     /// by a user or by the system.
     fn last_of(&self, object: &str) -> Option<u64> {
         let last = |by_users| {
-            self.buckets.get(&RetentionBucket { name: object.to_owned(), by_users })?.get_max().copied()
+            self.buckets.get(&RetentionBucket { name: object.into(), by_users })?.get_max().copied()
         };
         last(true).max(last(false))
     }
@@ -143,7 +159,7 @@ impl EventLog {
     }
 
     fn insert(&mut self, position: u64, event: Arc<Event>) {
-        for bucket in buckets_of(&event) {
+        for (bucket, _) in buckets_of(&event) {
             self.buckets.entry(bucket).or_default().insert(position);
         }
         self.kept.insert(position, event);
@@ -151,7 +167,7 @@ impl EventLog {
 
     fn remove(&mut self, position: u64) -> Option<Arc<Event>> {
         let event = self.kept.remove(&position)?;
-        for bucket in buckets_of(&event) {
+        for (bucket, _) in buckets_of(&event) {
             if self
                 .buckets
                 .get_mut(&bucket)
@@ -164,12 +180,16 @@ impl EventLog {
     }
 }
 
-/// Returns the two retention limits that an event counts against: that of its object (`task/web-0`) and that
-/// of the object's kind (`task`).
-fn buckets_of(event: &Event) -> [RetentionBucket; 2] {
-    let kind = event.object.split('/').next().unwrap_or_default();
-    [event.object.as_str(), kind]
-        .map(|name| RetentionBucket { name: name.to_owned(), by_users: !event.by.is_empty() })
+/// Returns the buckets that an event counts against, with their limits. The first is its object's.
+fn buckets_of(event: &Event) -> Vec<(RetentionBucket, usize)> {
+    let bucket = |name: &str| RetentionBucket { name: name.into(), by_users: !event.by.is_empty() };
+
+    let mut buckets = vec![(bucket(&event.object), EVENTS_PER_OBJECT)];
+    if let Some(name) = namespace::of_object(&event.object).filter(|name| *name != namespace::DEFAULT) {
+        buckets.push((bucket(&format!(".{name}")), EVENTS_PER_NAMESPACE));
+    }
+    buckets.push((bucket(event.object.split('/').next().unwrap_or_default()), EVENTS_PER_KIND));
+    buckets
 }
 
 impl From<StoredEvents> for EventLog {

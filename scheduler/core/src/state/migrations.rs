@@ -106,6 +106,19 @@ impl Migrations {
         self.records.insert(migration.id, migration);
     }
 
+    /// Removes a namespace's finished migrations, and returns their IDs.
+    pub(super) fn forget(&mut self, namespace: &str) -> Vec<MigrationId> {
+        let is_inside =
+            |id: &MigrationId| self.records.get(id).is_some_and(|one| one.task.namespace() == namespace);
+        let (forgotten, kept): (Vec<_>, Vec<_>) = self.finished.iter().copied().partition(is_inside);
+
+        self.finished = kept.into();
+        for id in &forgotten {
+            self.records.remove(id);
+        }
+        forgotten
+    }
+
     /// Stores a migration record. Returns the ID of the finished migration that was evicted as a result, if
     /// any.
     pub(crate) fn put(&mut self, migration: Migration) -> Option<MigrationId> {

@@ -1,19 +1,27 @@
 //! The cluster's declarative objects, and what each namespace contains.
 
-use super::State;
+use super::{Claim, State};
 use crate::outcome::Change;
 use dray_model::namespace::{self, NamespaceSpec};
 use dray_model::object::ip_pool::IpPoolSpec;
-use dray_model::object::user::{FIRST_ADMIN, UserSpec};
+use dray_model::object::user::{FIRST_ADMIN, ROOT, UserSpec};
 use dray_model::object::{ObjectDefinition, ObjectSpec, StoredObject, key};
-use dray_model::spec::Labels;
+use dray_model::peer::Peer;
+use dray_model::policy::NamespacePolicy;
+use dray_model::spec::{Labels, NetworkPolicy, WorkloadSpec};
 use dray_model::{Volume, Workload};
 use imbl::OrdMap;
 
 /// Returns the objects of an empty cluster.
 pub(super) fn initial() -> OrdMap<String, StoredObject> {
     let objects = [
-        (namespace::DEFAULT, ObjectSpec::Namespace(NamespaceSpec::default())),
+        (
+            namespace::DEFAULT,
+            ObjectSpec::Namespace(NamespaceSpec {
+                policy: NamespacePolicy::permissive(),
+                ..Default::default()
+            }),
+        ),
         (FIRST_ADMIN, ObjectSpec::User(UserSpec::admin())),
     ];
     let define =
@@ -31,6 +39,26 @@ impl State {
         self.objects().get(&key(ObjectSpec::NAMESPACE, name))
     }
 
+    pub fn namespace_spec(&self, name: &str) -> Option<&NamespaceSpec> {
+        self.namespace(name)?.definition.spec.as_namespace()
+    }
+
+    /// Returns the network policy of a workload in `namespace`.
+    pub(crate) fn network_policy(&self, namespace: &str, spec: &WorkloadSpec) -> NetworkPolicy {
+        spec.network(self.is_namespace_isolated(namespace).then(|| Peer::Namespace(namespace.into())))
+    }
+
+    fn is_namespace_isolated(&self, name: &str) -> bool {
+        self.namespace_spec(name).is_some_and(|spec| spec.isolated)
+    }
+
+    /// Whether policies bind the author of the current command. They do if that user no longer exists.
+    pub(crate) fn is_tenant_acting(&self) -> bool {
+        let Some(name) = self.user().filter(|name| *name != ROOT) else { return false };
+        let user = self.user_named(name).and_then(|user| user.definition.spec.as_user());
+        user.is_none_or(UserSpec::is_tenant)
+    }
+
     pub fn user_named(&self, name: &str) -> Option<&StoredObject> {
         self.objects().get(&key(ObjectSpec::USER, name))
     }
@@ -44,7 +72,7 @@ impl State {
 
     /// Returns the workloads in a namespace.
     pub fn workloads_in<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = &'a Workload> {
-        self.workloads().values().filter(move |workload| workload.name.namespace() == namespace)
+        self.claimants(&Claim::Namespace(namespace.into()))
     }
 
     /// Returns the volumes in a namespace.
@@ -53,6 +81,10 @@ impl State {
     }
 
     pub(crate) fn put_object(&mut self, object: StoredObject) {
+        if let Some(spec) = object.definition.spec.as_namespace() {
+            self.affected.all |= spec.isolated != self.is_namespace_isolated(&object.definition.name);
+        }
+
         let key = object.definition.key();
         self.changes.push(Change::Object(key.clone()));
         self.tables.objects.insert(key, object);

@@ -24,6 +24,13 @@ struct TaskCounts {
     by_revision: BTreeMap<u64, u32>,
 }
 
+impl TaskCounts {
+    fn add(&mut self, tables: &StateTables, task: &Task) {
+        self.settled += u32::from(is_settled(tables, task));
+        *self.by_revision.entry(task.revision).or_default() += 1;
+    }
+}
+
 impl ReconcileIndex {
     pub(super) fn of(tables: &StateTables) -> ReconcileIndex {
         let mut progress = ReconcileIndex::default();
@@ -41,6 +48,10 @@ impl ReconcileIndex {
         self.counts.get(name).is_some_and(|counts| counts.by_revision.contains_key(&revision))
     }
 
+    pub(super) fn task_count(&self, name: &WorkloadName) -> u32 {
+        self.counts.get(name).map_or(0, |counts| counts.by_revision.values().sum())
+    }
+
     /// Removes a task from its workload's task counts, before the task's record is overwritten or removed.
     pub(super) fn drop_task(&mut self, tables: &StateTables, task: &Task) {
         let Some(counts) = self.counts.get_mut(&task.id.workload) else { return };
@@ -56,16 +67,20 @@ impl ReconcileIndex {
 
     /// Adds a newly written task record to its workload's task counts.
     pub(super) fn count_task(&mut self, tables: &StateTables, task: &Task) {
-        let counts = self.counts.entry(task.id.workload.clone()).or_default();
-        counts.settled += u32::from(is_settled(tables, task));
-        *counts.by_revision.entry(task.revision).or_default() += 1;
+        self.counts.entry(task.id.workload.clone()).or_default().add(tables, task);
         self.update_settled(tables, &task.id.workload);
     }
 
     /// Recounts a workload's tasks, after the workload was written or one of its nodes changed liveness.
     pub(super) fn recount(&mut self, tables: &StateTables, name: &WorkloadName) {
-        self.counts.remove(name);
-        tables.tasks.range(TaskId::all_of(name)).for_each(|(_, task)| self.count_task(tables, task));
+        let mut counts = TaskCounts::default();
+        for (_, task) in tables.tasks.range(TaskId::all_of(name)) {
+            counts.add(tables, task);
+        }
+
+        if *self.counts.get(name).unwrap_or(&TaskCounts::default()) != counts {
+            self.counts.insert(name.clone(), counts);
+        }
         self.update_settled(tables, name);
     }
 
@@ -88,7 +103,7 @@ impl ReconcileIndex {
             let is_done = workload.rollout.is_none() && !workload.deleting && !has_timer(workload);
             is_done && counts.settled == wanted && tasks == wanted
         });
-        if tasks == 0 {
+        if tasks == 0 && self.counts.contains_key(name) {
             self.counts.remove(name);
         }
         // Only a real change is written, because any write copies the tree nodes that a clone shares.

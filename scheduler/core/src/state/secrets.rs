@@ -5,9 +5,9 @@ use crate::outcome::Change;
 use dray_model::ids::{NodeName, WorkloadName};
 use dray_model::secret::{SealedValues, Secret, SecretId, SecretRef};
 use dray_model::spec::Template;
-use dray_model::{Task, TaskPhase, Workload};
+use dray_model::{Task, TaskPhase, Workload, namespace};
 use imbl::OrdMap;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 impl State {
@@ -40,7 +40,8 @@ impl State {
                 || uses(&workload.spec.template)
                 || revisions.any(|(of, template)| is_needed(*of) && uses(template))
         };
-        let workloads = self.workloads().values().filter(|workload| !workload.deleting).filter(needs);
+        let workloads =
+            self.workloads_in(namespace::of(&id.name)).filter(|workload| !workload.deleting).filter(needs);
         let checkpoints =
             self.checkpoints().values().filter(|checkpoint| uses(&checkpoint.subject.spec.template));
         let workloads = workloads.map(|workload| format!("workload/{}", workload.name));
@@ -104,15 +105,25 @@ impl State {
 
     /// Removes those previous values of a secret that no workload, revision or checkpoint refers to anymore.
     pub(crate) fn prune_previous_values(&mut self, id: &SecretId) {
-        let Some(secret) = self.secret(id) else { return };
-        let revisions =
-            self.tables.templates.values().flat_map(|revisions| revisions.values()).map(Arc::as_ref);
-        let specs = self.workloads().values().map(|workload| &workload.spec);
+        let Some(secret) = self.secret(id).filter(|secret| !secret.previous.is_empty()) else { return };
+        let workloads = || self.workloads_in(namespace::of(&id.name));
+        let revisions = workloads().filter_map(|workload| self.tables.templates.get(&workload.name));
+        let revisions = revisions.flat_map(|revisions| revisions.values()).map(Arc::as_ref);
+        let specs = workloads().map(|workload| &workload.spec);
         let specs = specs.chain(self.checkpoints().values().map(|checkpoint| &checkpoint.subject.spec));
         let sources = revisions.chain(specs.map(|spec| &spec.template)).flat_map(Template::sources);
-        let meant: Vec<&SealedValues> =
-            sources.filter(|source| source.id == *id).filter_map(|source| secret.version(source)).collect();
-        let former = secret.previous.iter().filter(|values| meant.contains(values)).cloned().collect();
+        let distinct: BTreeMap<_, _> = sources
+            .filter(|source| source.id == *id)
+            .map(|source| ((&source.key, source.pin), source))
+            .collect();
+        let meant: BTreeSet<_> =
+            distinct.values().filter_map(|source| secret.version(source)).map(std::ptr::from_ref).collect();
+        let former = secret
+            .previous
+            .iter()
+            .filter(|values| meant.contains(&std::ptr::from_ref(*values)))
+            .cloned()
+            .collect();
         if let Some(secret) = self.tables.secrets.get_mut(&id.to_string()) {
             secret.previous = former;
         }

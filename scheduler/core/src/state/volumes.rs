@@ -1,7 +1,7 @@
 //! The cluster's volumes, and the volume directories that nodes have yet to remove.
 
 use super::StateTables;
-use dray_model::ids::{NodeName, TaskId};
+use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::{Volume, VolumeDir, VolumeId};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
@@ -33,6 +33,13 @@ impl Volumes {
         let slot = slot.clone();
         let first = VolumeId { task: slot.clone(), name: String::new() };
         self.records.range(first..).map(|(_, volume)| volume).take_while(move |volume| volume.id.task == slot)
+    }
+
+    /// Returns the volumes of all of a workload's slots, including detached ones.
+    pub(crate) fn of_workload(&self, name: &WorkloadName) -> impl Iterator<Item = &Volume> {
+        let first = VolumeId { task: TaskId { workload: name.clone(), slot: 0 }, name: String::new() };
+        let rest = self.records.range(first..).map(|(_, volume)| volume);
+        rest.take_while(move |volume| volume.id.task.workload == *name)
     }
 
     /// Returns the volumes on a node.

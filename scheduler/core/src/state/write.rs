@@ -45,6 +45,11 @@ impl State {
         self.tables.clock_ms = self.tables.clock_ms.max(now_ms);
     }
 
+    /// Returns the objects that the current command has changed so far, possibly with duplicates.
+    pub(crate) fn changes(&self) -> &[Change] {
+        &self.changes
+    }
+
     pub(crate) fn take_changes(&mut self) -> Vec<Change> {
         let mut changes = std::mem::take(&mut self.changes);
         changes.sort();
@@ -145,15 +150,13 @@ impl State {
         }
         // A spec restored from a checkpoint contains pins, which apply only to the first revision.
         workload.spec.template = workload.spec.template.without_pins();
-        match workload.spec.template.affinity.names_workloads() {
-            true => self.with_affinity.insert(name.clone()),
-            false => self.with_affinity.remove(&name),
-        };
-        self.tables.workloads.get(&name).inspect(|old| hosts::remove(&mut self.hosts, old));
+        let old = self.tables.workloads.get(&name).map(Arc::as_ref);
+        self.claims.update(&name, old, Some(&workload));
+        old.inspect(|old| hosts::remove(&mut self.hosts, old));
         hosts::add(&mut self.hosts, &workload);
         let settings = workload.settings();
         let replication = workload.spec.template.replication();
-        let old = self.tables.workloads.insert(name.clone(), workload);
+        let old = self.tables.workloads.insert(name.clone(), workload.into());
         if old.as_ref().and_then(|old| old.spec.template.replication()) != replication {
             self.affect_volume_nodes(&name);
         }
@@ -204,11 +207,11 @@ impl State {
 
     pub(crate) fn remove_workload(&mut self, name: &WorkloadName) {
         let removed = self.tables.workloads.remove(name).inspect(|old| hosts::remove(&mut self.hosts, old));
+        self.claims.update(name, removed.as_deref(), None);
         if let Some(ip) = removed.and_then(|workload| workload.service_ip) {
             self.tables.service_addresses.retain_for(name.as_str(), ip);
         }
         self.tables.templates.remove(name);
-        self.with_affinity.remove(name);
         self.affect_volume_nodes(name);
         self.progress.recount(&self.tables, name);
         self.affect_superseded_image_holders();
@@ -220,9 +223,13 @@ impl State {
         let is_known = |revision: u64| {
             workload.is_some_and(|w| w.revision == revision || w.revisions.contains_key(&revision))
         };
-        let progress = &self.progress;
-        if let Some(templates) = self.tables.templates.get_mut(name) {
-            templates.retain(|revision, _| is_known(*revision) || progress.has_revision(name, *revision));
+        let is_needed = |revision: &u64| is_known(*revision) || self.progress.has_revision(name, *revision);
+
+        // Only a real change is written, because any write copies the tree nodes that a clone shares.
+        if self.tables.templates.get(name).is_some_and(|templates| !templates.keys().all(is_needed))
+            && let Some(templates) = self.tables.templates.get_mut(name)
+        {
+            templates.retain(|revision, _| is_needed(revision));
         }
     }
 
@@ -480,8 +487,7 @@ impl State {
     /// Marks the nodes that hold a workload's volumes as needing a new assignment, because the assignment
     /// includes the replication interval.
     fn affect_volume_nodes(&mut self, workload: &WorkloadName) {
-        let theirs =
-            self.tables.volumes.records().values().filter(|volume| volume.id.task.workload == *workload);
+        let theirs = self.tables.volumes.of_workload(workload);
         self.affected.nodes.extend(theirs.map(|volume| volume.node.clone()));
     }
 
@@ -551,6 +557,13 @@ impl State {
             let keepers = self.keepers.of_image(&image.reference);
             self.affected.nodes.extend(image.holders.iter().chain(keepers).cloned());
         }
+    }
+
+    /// Removes the events and migrations of an earlier namespace with this name.
+    pub(crate) fn forget_history(&mut self, namespace: &str) {
+        self.tables.events.forget(namespace, self.tables.applied);
+        let forgotten = self.tables.migrations.forget(namespace);
+        self.changes.extend(forgotten.into_iter().map(Change::Migration));
     }
 
     /// Records a user-visible event about something that went as expected.

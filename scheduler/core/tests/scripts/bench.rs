@@ -14,6 +14,7 @@ use dray_model::migration::{DirtyTracking, MigrationStats, Milestone, Side, Tran
 use dray_model::namespace::{NamespaceSpec, Quota};
 use dray_model::node::{Capabilities, NodeInfo};
 use dray_model::object::{ObjectDefinition, ObjectSpec};
+use dray_model::resources::Quantities;
 use dray_model::resources::ResourceAmounts;
 use dray_model::spec::{Labels, MigrationOverrides, WorkloadSpec};
 use dray_model::task::{Exit, Migratability};
@@ -133,7 +134,7 @@ impl Bench {
             "migrations" => self.state.migrations().values().map(show::migration).collect(),
             "checkpoints" => self.state.checkpoints().values().map(show::checkpoint).collect(),
             "volumes" => self.state.volumes().records().values().map(show::volume).collect(),
-            "services" => self.state.workloads().values().map(show::service).collect(),
+            "services" => self.state.workloads().values().map(|workload| show::service(workload)).collect(),
             "transaction" => self.transaction(command.trim_start_matches("transaction ")),
             "conditions" => show::conditions(&self.state, args.at(1), self.now_ms),
             "objects" => {
@@ -619,8 +620,11 @@ fn namespace(args: &ScriptArgs<'_>) -> Op {
         cpu: args.key("cpu").map(|text| text.parse().unwrap()),
         memory: bytes("memory"),
         disk: bytes("disk"),
+        limits: Quantities { memory: bytes("limits"), ..Quantities::default() },
+        ..Quota::default()
     };
-    let spec = ObjectSpec::Namespace(NamespaceSpec { quota });
+    let default_limits = Quantities { memory: bytes("default-limit"), ..Quantities::default() };
+    let spec = ObjectSpec::Namespace(NamespaceSpec { quota, default_limits, ..NamespaceSpec::default() });
     Op::PutObject(Box::new(ObjectDefinition { name: args.at(1).into(), labels: Labels::new(), spec }))
 }
 
@@ -670,7 +674,7 @@ fn spec(args: &ScriptArgs<'_>) -> WorkloadSpec {
                 "env": args.key("env").map(|value| serde_json::json!({"name": "VALUE", "value": value}))
                     .into_iter().collect::<Vec<_>>(),
                 "files": secrets::files(args),
-                "resources": {"requests": requests},
+                "resources": {"requests": requests, "limits": {"memory": args.key("limit")}},
                 "volumes": volumes(args),
                 "ports": args.key("publish").map(|port| serde_json::json!({"port": 80, "publish": port.parse::<u16>().unwrap()}))
                     .into_iter().collect::<Vec<_>>(),
@@ -727,6 +731,7 @@ fn overrides(args: &ScriptArgs<'_>) -> MigrationOverrides {
     MigrationOverrides {
         mode: word("mode").map(|mode| serde_json::from_value(mode).unwrap()),
         timeout: args.key("timeout").map(|seconds| Duration::from_secs(seconds.parse().unwrap())),
+        bandwidth: args.key("bandwidth").map(|rate| rate.parse().unwrap()),
         on_timeout: word("timely").map(|what| serde_json::from_value(what).unwrap()),
         ..MigrationOverrides::default()
     }

@@ -51,6 +51,8 @@ macro_rules! scripts {
 
 scripts!(
     operating,
+    overtaking,
+    quota_evasion,
     group_deadline,
     contention,
     staying,

@@ -173,15 +173,11 @@ fn check_bad_input(cluster: &Cluster) -> Result<()> {
             manifest("blog", 0, &json!([{ "host": "a.test", "port": 1, "tlsSecret": "none" }])),
             "needs a secret",
         ),
-        (with("encode gzip"), "needs the label ingress-directives=allow"),
     ];
     for (manifest, expected) in refusals {
         let refusal = cluster.ctl_refused(&["apply", "-f", "-"], manifest.as_bytes())?;
         ensure!(refusal.contains(expected), "{refusal}");
     }
-    cluster.apply(
-        "{apiVersion: dray/v1, kind: Namespace, metadata: {name: team, labels: {ingress-directives: allow}}}",
-    )?;
     cluster.apply(&with("header X-Team blue"))?;
     cluster.wait_for_host("blog.localhost")?;
     // Caddy has a directive of the first name, and refuses the second.

@@ -88,7 +88,7 @@ impl<'a> Adoption<'a> {
         self.describe_workload(known, &workload, &running);
         self.ensure_namespace(name.namespace());
         self.new.templates.insert(name.clone(), templates);
-        self.new.workloads.insert(name.clone(), workload);
+        self.new.workloads.insert(name.clone(), workload.into());
     }
 
     /// Returns the newest settings of each reported workload. The log's are newer than those of an earlier generation.
@@ -180,9 +180,10 @@ impl<'a> Adoption<'a> {
         let placed = |task: &Task| task.node.as_ref().map(|_| task.id.workload.clone());
         let running: BTreeSet<WorkloadName> = self.new.tasks.values().filter_map(placed).collect();
         let gone: BTreeSet<WorkloadName> = &self.old.tasks().values().filter_map(placed).collect() - &running;
-        let in_use = running.iter().filter_map(|name| self.new.workloads.get(name)).flat_map(published);
+        let in_use =
+            running.iter().filter_map(|name| self.new.workloads.get(name)).flat_map(|one| published(one));
         let ports: BTreeSet<_> = in_use.collect();
-        for mut workload in self.new.workloads.values().cloned().collect::<Vec<_>>() {
+        for mut workload in self.new.workloads.values().map(|one| Workload::clone(one)).collect::<Vec<_>>() {
             if gone.contains(&workload.name) && !workload.deleting {
                 let change = retire(&mut workload, &ports);
                 workload.etag = self.new.applied.to_string();
@@ -203,10 +204,10 @@ impl<'a> Adoption<'a> {
             if let Some(templates) = self.new.templates.get_mut(&workload.name) {
                 templates.retain(|revision, _| *revision <= workload.revision || used.contains(revision));
             }
-            self.new.workloads.insert(workload.name.clone(), workload);
+            self.new.workloads.insert(workload.name.clone(), workload.into());
         }
         for (id, claim) in claims.iter().filter(|(_, claim)| claim.task.desired == DesiredState::Run) {
-            let workload = self.new.workloads.get_mut(&id.workload);
+            let workload = self.new.workloads.get_mut(&id.workload).map(Arc::make_mut);
             if let Some(daemon) = workload.filter(|workload| workload.spec.kind == WorkloadKind::Daemon) {
                 daemon.daemon_slots.retain(|_, node| node != claim.node);
                 daemon.daemon_slots.insert(id.slot, claim.node.clone());

@@ -1,0 +1,179 @@
+//! Admission: the checks of what namespaces share. They compare the state before a command with the state that it
+//! would produce, so they hold for every command, and the order of a transaction's steps doesn't matter.
+//!
+//! Only what a command adds is refused. A limit that was lowered stops nothing, and blocks no clean-up.
+
+mod conflicts;
+mod policy;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dray_model::limits::{CLUSTER_BYTES_MAX, TASK_SECRET_BYTES_MAX};
+use dray_model::policy::NamespacePolicy;
+use dray_model::spec::WorkloadSpec;
+use dray_model::{Workload, WorkloadName, namespace};
+
+use super::namespaces::check_all_open;
+use crate::command::Op;
+use crate::outcome::{Change, OpResult};
+use crate::quota;
+use crate::refusal::Refusal;
+use crate::state::{Claim, State};
+
+/// Applies `op`, unless its result is refused.
+pub(super) fn admit(state: &mut State, op: &Op, apply: fn(&mut State, &Op) -> OpResult) -> OpResult {
+    if is_exempt(op) {
+        let result = apply(state, op);
+        state.measure_changes();
+        return result;
+    }
+
+    check_all_open(state, op)?;
+    let mut draft = state.clone();
+    let reply = apply(&mut draft, op)?;
+    draft.measure_changes();
+
+    check_workloads(state, &draft, op)?;
+    check_totals(state, &draft)?;
+
+    *state = draft;
+    Ok(reply)
+}
+
+/// Whether an operation only carries out what was admitted before, or follows a change of the nodes. Such an operation
+/// can add tasks of daemons and copies of volumes, which no full namespace may prevent.
+fn is_exempt(op: &Op) -> bool {
+    if let Op::IfMatch { op, .. } = op {
+        return is_exempt(op);
+    }
+
+    let is_planned = matches!(
+        op,
+        Op::Batch { .. }
+            | Op::Place { .. }
+            | Op::StartRun { .. }
+            | Op::FailUpdate { .. }
+            | Op::RecordEvent { .. }
+    );
+    let is_about_nodes = matches!(
+        op,
+        Op::Report(_)
+            | Op::RegisterNode { .. }
+            | Op::LabelNode { .. }
+            | Op::TaintNode { .. }
+            | Op::DeleteNode { .. }
+            | Op::ChangeTrust(_)
+            | Op::RecordVolumes { .. }
+    );
+    let is_recovery = matches!(op, Op::FailOver { .. } | Op::ForceFailover { .. } | Op::ResumeCluster { .. });
+    is_planned || is_about_nodes || is_recovery
+}
+
+fn check_totals(before: &State, after: &State) -> Result<(), Refusal> {
+    let changed: BTreeSet<String> = after.changes().iter().map(Change::to_string).collect();
+    let namespaces: BTreeSet<&str> =
+        changed.iter().filter_map(|object| namespace::of_object(object)).collect();
+
+    for name in namespaces {
+        if let Some(policy) = binding_policy(before, name) {
+            policy::check_footprint(
+                name,
+                policy,
+                before.namespace_footprint(name),
+                after.namespace_footprint(name),
+            )?;
+        }
+        quota::check(before, after, name)?;
+    }
+
+    if after.cluster_footprint().bytes > before.cluster_footprint().bytes.max(CLUSTER_BYTES_MAX) {
+        return Err(Refusal::ClusterFull);
+    }
+    Ok(())
+}
+
+fn check_workloads(before: &State, after: &State, op: &Op) -> Result<(), Refusal> {
+    let mut names = BTreeSet::new();
+    for change in after.changes() {
+        if let Change::Workload(name) = change {
+            names.insert(name);
+        } else if let Change::Secret(id) = change {
+            names.extend(after.claimants(&Claim::Secret(id.clone())).map(|user| &user.name));
+        }
+    }
+
+    let mut refusals = BTreeMap::new();
+    for name in names {
+        if let Some(workload) = after.workload(name)
+            && let Err(refusal) = check_workload(before, after, workload)
+        {
+            refusals.insert(name, refusal);
+        }
+    }
+
+    blame(op, refusals)
+}
+
+fn check_workload(before: &State, after: &State, workload: &Workload) -> Result<(), Refusal> {
+    let old = before.workload(&workload.name).map(|old| &old.spec);
+
+    let bytes = secret_bytes(after, &workload.spec);
+    if bytes > TASK_SECRET_BYTES_MAX && old.is_none_or(|old| bytes > secret_bytes(before, old)) {
+        let problem = format!(
+            "each task of workload {} would get {} KiB of secrets and configs, but the fixed limit is {} KiB",
+            workload.name,
+            bytes >> 10,
+            TASK_SECRET_BYTES_MAX >> 10
+        );
+        return Err(Refusal::invalid("spec.template", problem));
+    }
+
+    if old == Some(&workload.spec) {
+        return Ok(());
+    }
+
+    // The policy comes first, because a conflict reveals another namespace's names.
+    if let Some(policy) = binding_policy(before, workload.name.namespace()) {
+        policy::check_workload(policy, old, workload)?;
+    }
+    conflicts::check(after, old, workload)
+}
+
+/// Returns about how much of a node's memory a task's secrets take.
+fn secret_bytes(state: &State, spec: &WorkloadSpec) -> usize {
+    const PAGE_BYTES: usize = 4096;
+
+    let values =
+        spec.template.sources().filter_map(|source| Some(source.select(&state.secret(&source.id)?.values)));
+    // The ciphertext is in base64.
+    values.flatten().map(|(_, value)| PAGE_BYTES.max(value.ciphertext.len() / 4 * 3)).sum()
+}
+
+/// Returns a namespace's policy, if that binds the author of the current command.
+fn binding_policy<'a>(state: &'a State, namespace: &str) -> Option<&'a NamespacePolicy> {
+    static RESTRICTED: NamespacePolicy = NamespacePolicy::RESTRICTED;
+    state.is_tenant_acting().then(|| state.namespace_spec(namespace).map_or(&RESTRICTED, |spec| &spec.policy))
+}
+
+/// Attributes the refusals of workloads to the steps of `op` that apply them.
+///
+/// # Errors
+/// Fails unless `refusals` is empty.
+pub fn blame(op: &Op, mut refusals: BTreeMap<&WorkloadName, Refusal>) -> Result<(), Refusal> {
+    let mut of_steps = Vec::new();
+    if let Op::Transaction { steps } = op {
+        for (index, step) in steps.iter().enumerate() {
+            if let Some(refusal) = step.applied_workload().and_then(|name| refusals.remove(name)) {
+                of_steps.push((index, refusal));
+            }
+        }
+    }
+
+    match refusals.pop_first() {
+        Some((_, refusal)) => Err(refusal),
+        None if of_steps.is_empty() => Ok(()),
+        None => Err(Refusal::Transaction { refusals: of_steps }),
+    }
+}

@@ -1,0 +1,103 @@
+//! Writes. Each is first rehearsed on a snapshot, so that what would be refused never reaches the Raft log. A dry run
+//! ends there.
+
+use dray_model::limits::{COMMAND_BYTES_MAX, stored_bytes};
+use scheduler_core::{Command, Op, Refusal, Reply, State};
+use tonic::Status;
+
+use super::Api;
+use super::access::objects_of;
+use super::error::{invalid, refusal_status};
+use crate::raft::error::ProposeError;
+use crate::share::{WRITE_COST, cost_of_bytes};
+
+/// Maximum size of a request ID, which every scheduler remembers.
+const REQUEST_ID_BYTES_MAX: usize = 128;
+
+/// The state after a write and its reply, or why it was refused.
+pub(super) type Written = Result<(State, Reply), Refusal>;
+
+impl Api {
+    /// Authorizes and proposes `op`, and returns the resulting state and the reply.
+    pub(super) async fn write(&self, op: Op, options: WriteOptions) -> Result<(State, Reply), Status> {
+        options.check()?;
+        self.authorize(&objects_of(&op), options.detail()).await?;
+        self.write_checked(&self.stale_snapshot(), op, options).await?.map_err(refusal_status)
+    }
+
+    /// Like [`Api::write`], for a caller that has checked the options, has authorized the write, and inspects a
+    /// refusal. Authorizing has passed a read barrier, so `before` needs no other.
+    pub(super) async fn write_checked(
+        &self,
+        before: &State,
+        op: Op,
+        options: WriteOptions,
+    ) -> Result<Written, Status> {
+        // A user can't use up the request IDs of others.
+        let request_id = match self.user() {
+            Some(user) if !options.request_id.is_empty() => format!("{user}/{}", options.request_id),
+            _ => self.cluster.new_request_id(),
+        };
+        let is_retry = before.has_applied(&request_id) && !options.validate_only;
+
+        let bytes = stored_bytes(&op);
+        if bytes > COMMAND_BYTES_MAX {
+            return Ok(Err(Refusal::CommandTooLarge));
+        }
+
+        let now_ms = self.cluster.handle().now_ms(before);
+        let command =
+            Command { now_ms, request_id: is_retry.then(|| request_id.clone()), op, by: self.user() };
+        let (op, rehearsed) = self.rehearse(before, command, bytes).await?;
+        if options.validate_only || is_retry || rehearsed.is_err() {
+            return Ok(rehearsed);
+        }
+        drop(rehearsed);
+
+        self.charge(WRITE_COST + cost_of_bytes(bytes)).await;
+        match self.cluster.propose(op, request_id, self.user()).await {
+            Ok(reply) => Ok(Ok((self.stale_snapshot(), reply))),
+            Err(ProposeError::Refused(refusal)) => Ok(Err(*refusal)),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Applies a command to a copy of the state, and asks the nodes about the ports that it would publish.
+    async fn rehearse(&self, before: &State, command: Command, bytes: u64) -> Result<(Op, Written), Status> {
+        let mut after = before.clone();
+        let index = before.applied() + 1;
+        let applying = self
+            .compute(bytes, move || (scheduler_core::apply(&mut after, index, &command), after, command.op));
+        let (outcome, after, op) = applying.await?;
+
+        let refusals = self.check_ports(before, &after, &outcome.changes).await;
+        let result = scheduler_core::apply::blame(&op, refusals).and(outcome.result);
+        Ok((op, result.map(|reply| (after, reply))))
+    }
+}
+
+/// Options common to all mutating requests.
+#[derive(Clone, Default)]
+pub(super) struct WriteOptions {
+    pub(super) request_id: String,
+    pub(super) validate_only: bool,
+}
+
+impl WriteOptions {
+    pub(super) fn check(&self) -> Result<(), Status> {
+        if self.request_id.len() > REQUEST_ID_BYTES_MAX {
+            return Err(invalid("request_id", format!("must be at most {REQUEST_ID_BYTES_MAX} bytes")));
+        }
+        Ok(())
+    }
+
+    /// Returns what an audit entry says about these options.
+    pub(super) fn detail(&self) -> &'static str {
+        if self.validate_only { "dry run" } else { "" }
+    }
+
+    /// Returns the options of a request that has no ID, because repeating it does no harm.
+    pub(super) fn idempotent(validate_only: bool) -> WriteOptions {
+        WriteOptions { request_id: String::new(), validate_only }
+    }
+}
