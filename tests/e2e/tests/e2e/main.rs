@@ -58,6 +58,7 @@ mod shared_paths;
 mod side_effects;
 mod soak;
 mod task_commands;
+mod tenants;
 mod updates;
 mod verification;
 mod volume_groups;
