@@ -9,10 +9,9 @@ use crate::output::Printer;
 use anyhow::{Context as _, Result, anyhow};
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::header::{AUTHORIZATION, HeaderValue};
+use axum::http::header::AUTHORIZATION;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use dray_api::access::WITHOUT_ADMIN_HEADER;
 use dray_client::Client;
 use dray_proto::status::Reason;
 use dray_proto::v1::GetIdentityRequest;
@@ -94,8 +93,7 @@ fn new_token() -> String {
 
 fn router(client: Client, token: watch::Receiver<String>) -> Router {
     let (client, mut current) = (Arc::new(client), token.clone());
-    let forward = async move |mut request: Request| {
-        request.headers_mut().insert(WITHOUT_ADMIN_HEADER, HeaderValue::from_static("1"));
+    let forward = async move |request: Request| {
         current.mark_unchanged();
         // A call ends together with the token that has started it.
         let expired = async move { drop(current.changed().await) };

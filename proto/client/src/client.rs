@@ -135,7 +135,7 @@ impl Client {
     }
 
     /// Passes an encoded request to one scheduler. It can't be repeated, so a failure only makes the next request go to
-    /// the next scheduler.
+    /// the next scheduler. The request is somebody else's, so it has at most an operator's rights.
     ///
     /// # Errors
     /// `UNAVAILABLE` if the scheduler is unreachable.
@@ -144,6 +144,7 @@ impl Client {
         let SchedulerChannel { name, channel } = &self.schedulers[index];
         let mut forwarded = http::Request::post(request.uri()).header("te", "trailers");
         forwarded = forwarded.header(http::header::CONTENT_TYPE, "application/grpc");
+        forwarded = forwarded.header(dray_api::access::WITHOUT_ADMIN_HEADER, "1");
         let forwarded =
             forwarded.body(request.into_body()).map_err(|error| Status::internal(error.to_string()))?;
         let response = channel.clone().oneshot(forwarded).await;
