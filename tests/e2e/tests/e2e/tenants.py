@@ -115,7 +115,7 @@ def random_call():
         case 9:
             return "POST", f"/v1/tasks/{name.replace('.', '-0.')}:migrate", None
         case _:
-            return "GET", f"/v1/{random.choice(['workloads', 'events', 'tasks'])}?namespace=team", None
+            return "GET", f"/v1/{random.choice(['workloads', 'events', 'tasks'])}", None
 
 
 def flood(*servers):

@@ -159,7 +159,7 @@ fn unread_responses_are_bounded(cluster: &Cluster) -> Result<()> {
     let responses: u32 = viewer.run("unread", &["/healthz", "1000", "anonymous"])?.parse()?;
     ensure!((1..100).contains(&responses), "an anonymous client has {responses} unread responses");
 
-    let responses: u32 = viewer.run("unread", &["/v1/secrets?namespace=team", "300", "token"])?.parse()?;
+    let responses: u32 = viewer.run("unread", &["/v1/secrets", "300", "token"])?.parse()?;
     ensure!(responses == 256, "a tenant has {responses} unread responses");
     Ok(())
 }
