@@ -9,6 +9,7 @@
 //! Membership is stored in the log. An empty replica neither campaigns nor responds, so one that has lost its data
 //! never votes again. It founds a cluster with [`Replica::bootstrap`], or joins one with [`Replica::initialize`].
 
+mod appends;
 mod continuity;
 mod draft;
 mod effects;
@@ -369,7 +370,7 @@ impl Replica {
     /// That is safe because the caller writes them before it makes any other result of this call visible.
     fn process_ready(&mut self, effects: &mut Effects) -> Result<(), FatalError> {
         let mut ready = self.raw.ready();
-        effects.early = self.envelopes(&ready.take_messages());
+        effects.early = self.envelopes(ready.take_messages());
         if !ready.snapshot().is_empty() {
             self.restore(ready.snapshot().clone(), effects)?;
         }
@@ -383,7 +384,7 @@ impl Replica {
         if ready.must_sync() {
             effects.persist.hard_state = Some(self.raw.store().hard_state().encode_to_vec());
         }
-        effects.messages = self.envelopes(&ready.take_persisted_messages());
+        effects.messages = self.envelopes(ready.take_persisted_messages());
         self.confirmed.extend(ready.take_read_states().iter().filter_map(|read| {
             let number = u64::from_be_bytes(read.request_ctx.as_slice().try_into().ok()?);
             Some((Ticket(number), read.index))
@@ -393,7 +394,7 @@ impl Replica {
         if let Some(commit) = light.commit_index() {
             self.raw.mut_store().set_commit(commit);
         }
-        effects.messages.extend(self.envelopes(&light.take_messages()));
+        effects.messages.extend(self.envelopes(light.take_messages()));
         light.take_committed_entries().iter().try_for_each(|entry| self.apply_entry(entry, effects))?;
         // A removed scheduler may be gone after a restart, so the commit of its removal must not need its vote.
         if self.reconfigure()? {
@@ -561,7 +562,7 @@ impl Replica {
         }
     }
 
-    fn envelopes(&self, messages: &[Message]) -> Vec<Envelope> {
+    fn envelopes(&self, messages: Vec<Message>) -> Vec<Envelope> {
         let Some(sender) = self.state.identity().position() else { return Vec::new() };
         let header = |to| Header { sender, disputed: self.disputed.get(&to).copied() }.encode();
         let envelope = |message: &Message| Envelope {
@@ -569,7 +570,7 @@ impl Replica {
             bytes: [header(message.to), message.encode_to_vec()].concat(),
             snapshot: message.get_msg_type() == MessageType::MsgSnapshot,
         };
-        messages.iter().map(envelope).collect()
+        appends::merge(messages).iter().map(envelope).collect()
     }
 
     fn ticket(&mut self) -> Ticket {

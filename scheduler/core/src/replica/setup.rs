@@ -63,7 +63,7 @@ pub(super) fn raft_config(config: &ReplicaConfig, applied: u64) -> raft::Config 
         pre_vote: true,
         check_quorum: true,
         read_only_option: ReadOnlyOption::Safe,
-        max_size_per_msg: 1 << 20,
+        max_size_per_msg: super::appends::MESSAGE_BYTES_MAX,
         max_inflight_msgs: 256,
         max_uncommitted_size: 64 << 20,
         // Committed entries are applied in one batch; a larger one would delay the leader's heartbeats.
