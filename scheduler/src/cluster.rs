@@ -16,7 +16,7 @@ use dray_proto::internal::{ProposeRequest, RaftStatusRequest, ReadIndexRequest, 
 use dray_proto::status::{Reason, not_leader};
 use futures::future::join_all;
 use parking_lot::Mutex;
-use scheduler_core::codec::{decode_result, encode_command};
+use scheduler_core::codec::{decode_result, encode_forwarded};
 use scheduler_core::load::Metrics;
 use scheduler_core::replica::AppliedProposal;
 use scheduler_core::{ClusterVersion, Command, Op, Reply, State};
@@ -359,7 +359,7 @@ impl Cluster {
     }
 
     async fn forward(&self, leader: Channel, command: &Command) -> Result<AppliedProposal, ProposeError> {
-        let request = ProposeRequest { command: encode_command(command)?.into() };
+        let request = ProposeRequest { command: encode_forwarded(command)?.into() };
         // A transaction's reply has the warnings of each workload.
         let mut leader = RaftServiceClient::new(leader).max_decoding_message_size(STATE_MESSAGE_BYTES_MAX);
         let response = timeout(ATTEMPT_TIMEOUT, leader.propose(request)).await;

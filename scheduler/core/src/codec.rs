@@ -50,6 +50,11 @@ pub fn encode_command(command: &Command) -> Result<Vec<u8>, EncodeError> {
     }
 }
 
+/// Encodes a command for the leader, which refuses one that it can't decode.
+pub fn encode_forwarded(command: &Command) -> Result<Vec<u8>, EncodeError> {
+    encode("a command", command)
+}
+
 /// Decodes a command from a Raft log entry.
 pub fn decode_command(bytes: &[u8]) -> Result<Command, DecodeError> {
     decode("a command", bytes)
