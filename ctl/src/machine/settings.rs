@@ -112,7 +112,8 @@ pub(super) fn encrypt_if_public(node: &mut Table) {
 fn is_public(address: Ipv4Addr) -> bool {
     // RFC 6598, which Tailscale uses too.
     let is_shared = matches!(address.octets(), [100, 64..128, ..]);
-    !(address.is_private() || is_shared || address.is_loopback() || address.is_link_local())
+    let is_local = address.is_private() || address.is_loopback() || address.is_link_local();
+    !(is_local || is_shared || address.is_documentation())
 }
 
 /// Returns the address at which others reach a daemon.
@@ -165,8 +166,8 @@ mod tests {
     #[test]
     fn public_address_defaults_to_encryption() {
         for (config, expected) in [
-            ("underlay_ip = '203.0.113.7'", Some("wireguard")),
-            ("underlay_ip = '203.0.113.7'\nencryption = 'none'", Some("none")),
+            ("underlay_ip = '11.0.0.7'", Some("wireguard")),
+            ("underlay_ip = '11.0.0.7'\nencryption = 'none'", Some("none")),
             ("underlay_ip = '10.0.0.7'", None),
             ("underlay_ip = '100.64.0.7'", None),
         ] {

@@ -87,7 +87,12 @@ impl<'a> Setup<'a> {
 
     /// Validates the configuration that this machine would get as a node, before the cluster hears of it.
     pub(crate) async fn check_node(&self) -> Result<()> {
-        self.check(&AGENT, self.machine.node.as_ref(), &self.node_config(&[OUTSIDE.into()])?).await
+        let config = self.node_config(&[OUTSIDE.into()])?;
+        if self.is_first && config.get("encryption").is_some_and(|kind| kind.as_str() == Some("wireguard")) {
+            check_wireguard().await?;
+        }
+
+        self.check(&AGENT, self.machine.node.as_ref(), &config).await
     }
 
     /// Joins as a node, and as a scheduler if the token says so. Returns the time of the node's certificate if the
@@ -286,4 +291,19 @@ fn write(path: &Path, text: &str) -> Result<()> {
     let written = replace_file_durably(path, text.as_bytes());
     let readable = written.and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o644)));
     readable.with_context(|| format!("failed to write {}", path.display()))
+}
+
+/// Creates a WireGuard link in a network namespace that ends with the command.
+async fn check_wireguard() -> Result<()> {
+    let mut probe = tokio::process::Command::new("unshare");
+    probe.args(["--net", "ip", "link", "add", "probe", "type", "wireguard"]);
+    let output = probe.output().await.context("failed to run unshare")?;
+
+    ensure!(
+        output.status.success(),
+        "this kernel has no WireGuard, the default on a public address ({}); choose a private address with \
+         --address, or accept unencrypted traffic with `--node-setting encryption=none`",
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
+    Ok(())
 }

@@ -191,6 +191,8 @@ moves() {
 
 # Neither a stopped agent, nor a wiped disk, nor a clone makes `node add` or `node remove` lose a volume or copy a task.
 accidents() {
+    unshare --net ip link add probe type wireguard 2>/dev/null ||
+        refused 'has no WireGuard' clusterctl cluster init root@192.0.2.1 --node-setting encryption=wireguard
     clusterctl cluster init root@192.0.2.1
     clusterctl node add root@192.0.2.2 --no-scheduler --label has=data
     clusterctl image import "$repository/target/images/redis.tar"
