@@ -89,10 +89,10 @@ test("hostile output is text, and a flood of it doesn't hang the tab", async ({ 
   await page.getByLabel("Search the log").fill("");
   await expect(page.getByRole("log")).toContainText("The last 500 of 10,000 lines");
   ctl("delete workload noisy");
-  // The event has the name of the program.
-  expect(() => ctl(`exec redis-0 -- ${HOSTILE.replaceAll(" ", "/")}`)).toThrow();
+  // The event has the name of the program, up to a space or an equals sign.
+  expect(() => ctl("exec redis-0 -- <img/src/onerror>")).toThrow();
   await page.getByRole("link", { name: "Events" }).click();
-  await expect(page.getByRole("table")).toContainText("onerror=alert(1)");
+  await expect(page.getByRole("table")).toContainText("<img/src/onerror>");
   await expect(page.locator("main img")).toHaveCount(0);
 });
 
