@@ -30,6 +30,7 @@ fn trust_reason(error: &TrustError) -> Reason {
     }
 }
 
+#[expect(clippy::too_many_lines, reason = "a table: one line for each kind of refusal")]
 fn reason(refusal: &Refusal) -> Reason {
     use Refusal as R;
     match refusal {

@@ -14,7 +14,7 @@ use crate::state::Footprint;
 /// How many of a workload's violations are reported, and how many allowed values each names.
 const LISTED_MAX: usize = 8;
 
-/// Something that a workload takes, and that a policy may withhold.
+/// Something that a workload takes, and that a policy may forbid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Privilege<'a> {
     Priority(i32),
@@ -124,7 +124,7 @@ impl Privilege<'_> {
         }
     }
 
-    /// Returns the privilege in words, and the policy's rule that withholds it.
+    /// Returns the privilege in words, and the policy's rule that forbids it.
     fn explain(self, policy: &NamespacePolicy) -> (String, String) {
         match self {
             Privilege::Priority(priority) => {
