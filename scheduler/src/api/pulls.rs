@@ -49,8 +49,9 @@ impl Api {
         let registry = SecretId { kind: SecretKind::Registry, name: repository(&reference).0.to_string() };
         if is_tenant && self.stale_snapshot().secret(&registry).is_none() {
             check_public(&registry.name)?;
-            for repository in &mut repositories {
-                repository.default_port_only = true;
+            // The others are mirrors, which an admin has configured.
+            if let Some(own) = repositories.last_mut() {
+                own.default_port_only = true;
             }
         }
 
