@@ -31,17 +31,17 @@ build_tests() {
 }
 
 tests/vm/image/build.sh
+# Under emulation, unoptimized daemons would take longer for a migration than the tests wait.
+cargo build --locked --release --workspace --bin dray-vm --bin dray-scheduler --bin dray-node-agent --bin clusterctl
 for tier in "${tiers[@]}"; do
+    run=(target/release/dray-vm run "$tier")
     if [[ $tier == kernel ]]; then
         deploy/host/install-tools.sh jq
         build_tests >target/vm/tests.json
-        run=(target/debug/dray-vm run kernel --tests target/vm/tests.json)
+        run+=(--tests target/vm/tests.json)
     else
-        # Three emulated machines are slow even with a release build.
         examples/images/build.sh debian python identifiers
         make dist
-        cargo build --locked --release --workspace --bin dray-vm
-        run=(target/release/dray-vm run "$tier")
     fi
     timeout --foreground "$limit" "${run[@]}" --repository "$PWD" "$@"
 done
