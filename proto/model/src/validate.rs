@@ -87,18 +87,19 @@ impl Violations<'_> {
         Violations { prefix: format!("{}{field}.", self.prefix), all: self.all }
     }
 
-    pub(crate) fn add(&mut self, field: impl Display, problem: impl Into<String>) {
-        self.all.push(Violation { field: format!("{}{field}", self.prefix), problem: problem.into() });
+    pub(crate) fn add(&mut self, field: impl Display, problem: impl Display) {
+        self.all.push(Violation { field: format!("{}{field}", self.prefix), problem: problem.to_string() });
     }
 
-    pub(crate) fn check(&mut self, is_valid: bool, field: impl Display, problem: impl Into<String>) {
+    /// Most checks pass, so `field` and `problem` should come from `format_args!`, which formats nothing yet.
+    pub(crate) fn check(&mut self, is_valid: bool, field: impl Display, problem: impl Display) {
         if !is_valid {
             self.add(field, problem);
         }
     }
 
     pub(crate) fn check_name(&mut self, name: &str) {
-        let problem = format!("invalid name {name:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
+        let problem = format_args!("invalid name {name:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
         self.check(is_label(name), "name", problem);
     }
 
@@ -140,9 +141,9 @@ pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Viola
         let rule =
             "must be 1 to 52 characters of a-z, 0-9 and '-', starting and ending with a letter or digit";
         let is_valid = is_full_name(name) && namespace::short(name).len() <= 52;
-        found.check(is_valid, "metadata.name", format!("invalid name {name:?}: {rule}"));
+        found.check(is_valid, "metadata.name", format_args!("invalid name {name:?}: {rule}"));
         check_labels(&mut found.within("metadata.labels"), labels);
-        let problem = format!("{} exceeds the maximum of {REPLICAS_MAX}", spec.replicas);
+        let problem = format_args!("{} exceeds the maximum of {REPLICAS_MAX}", spec.replicas);
         found.check(spec.replicas <= REPLICAS_MAX, "spec.replicas", problem);
         check_policy(&mut found.within("spec.migration"), &spec.migration);
         if let Some(policy) = spec.checkpoint {
@@ -169,10 +170,18 @@ fn check_hosts(found: &mut Violations<'_>, spec: &WorkloadSpec) {
     let is_part = |part: &str| (1..=63).contains(&part.len()) && part.bytes().all(is_label_byte);
     for (name, meaning) in &spec.host_aliases {
         let is_name = name.len() <= 253 && name.split('.').all(is_part) && *name == name.to_lowercase();
-        found.check(is_name, name, format!("invalid host name {name:?}: use a-z, 0-9, '-', '_' and '.'"));
+        found.check(
+            is_name,
+            name,
+            format_args!("invalid host name {name:?}: use a-z, 0-9, '-', '_' and '.'"),
+        );
         let is_known =
             meaning.parse::<WorkloadName>().is_ok() || meaning.parse::<std::net::Ipv4Addr>().is_ok();
-        found.check(is_known, name, format!("{meaning:?} must be a workload, a task or an IPv4 address"));
+        found.check(
+            is_known,
+            name,
+            format_args!("{meaning:?} must be a workload, a task or an IPv4 address"),
+        );
     }
 }
 
@@ -194,7 +203,7 @@ fn check_update(found: &mut Violations<'_>, policy: UpdatePolicy) {
     found.check_duration("minReady", policy.min_ready, Duration::ZERO..=HOUR);
     found.check_duration("progressDeadline", policy.progress_deadline, SECOND..=DAY);
     let problem =
-        format!("must be less than progressDeadline ({})", format_duration(policy.progress_deadline));
+        format_args!("must be less than progressDeadline ({})", format_duration(policy.progress_deadline));
     found.check(policy.min_ready < policy.progress_deadline, "minReady", problem);
 }
 
@@ -208,11 +217,11 @@ fn check_policy(found: &mut Violations<'_>, policy: &MigrationPolicy) {
     found.check_duration("timeout", limit, SECOND..=DAY);
     found.check_duration("downtimeBudget", policy.downtime_budget, Duration::from_millis(1)..=HOUR);
     let [budget, timeout] = [policy.downtime_budget, limit].map(format_duration);
-    let problem = format!("{budget} must be less than the timeout ({timeout})");
+    let problem = format_args!("{budget} must be less than the timeout ({timeout})");
     found.check(policy.downtime_budget < limit, "downtimeBudget", problem);
     if let Some(limit) = policy.max_downtime {
         found.check_duration("maxDowntime", limit, Duration::from_millis(1)..=DAY);
-        let problem = format!(
+        let problem = format_args!(
             "{} must not be less than downtimeBudget ({budget}): lower that too",
             format_duration(limit)
         );
@@ -232,7 +241,7 @@ fn check_template(root: &mut Violations<'_>, template: &Template) {
     found.check_duration("restart.backoffMax", restart.backoff_max, restart.backoff.max(least)..=HOUR);
     if let Some(signal) = &template.stop_signal {
         let problem =
-            format!("invalid signal {signal:?}: use SIGTERM, TERM, SIGRTMIN+3 or a number from 1 to 64");
+            format_args!("invalid signal {signal:?}: use SIGTERM, TERM, SIGRTMIN+3 or a number from 1 to 64");
         found.check(signal_number(signal).is_some(), "stopSignal", problem);
     }
     check_labels(&mut found.within("nodeSelector"), &template.node_selector);
@@ -247,11 +256,11 @@ fn check_container(found: &mut Violations<'_>, container: &Container) {
     found.check(
         is_reference(image),
         "image",
-        format!("invalid image reference {image:?}: expected name:tag"),
+        format_args!("invalid image reference {image:?}: expected name:tag"),
     );
     for (field, texts) in [("command", &container.command), ("args", &container.args)] {
         for (i, text) in texts.iter().enumerate() {
-            found.check(!text.contains('\0'), format!("{field}[{i}]"), "contains a NUL byte");
+            found.check(!text.contains('\0'), format_args!("{field}[{i}]"), "contains a NUL byte");
         }
     }
     found.check(!container.command.first().is_some_and(String::is_empty), "command[0]", "must not be empty");
@@ -259,7 +268,7 @@ fn check_container(found: &mut Violations<'_>, container: &Container) {
     check_ports(found, container);
     if let Some(dir) = &container.working_dir {
         let is_absolute = dir.starts_with('/') && !dir.contains('\0');
-        found.check(is_absolute, "workingDir", format!("{dir:?} is not an absolute path"));
+        found.check(is_absolute, "workingDir", format_args!("{dir:?} is not an absolute path"));
     }
     if let Some(name) = &container.hostname {
         let is_valid = name.len() <= 63
@@ -267,12 +276,12 @@ fn check_container(found: &mut Violations<'_>, container: &Container) {
         found.check(
             is_valid,
             "hostname",
-            format!("invalid host name {name:?}: use up to 63 letters, digits, '-', '_' and '.'"),
+            format_args!("invalid host name {name:?}: use up to 63 letters, digits, '-', '_' and '.'"),
         );
     }
     check_resources(&mut found.within("resources"), container);
     for (i, volume) in container.volumes.iter().enumerate() {
-        check_volume(&mut found.within(format!("volumes[{i}]")), volume, &container.volumes[..i]);
+        check_volume(&mut found.within(format_args!("volumes[{i}]")), volume, &container.volumes[..i]);
     }
     check_host_paths(found, container);
     health::check_health(found, container);
@@ -286,19 +295,25 @@ const VOLUME_SIZES: RangeInclusive<MemoryBytes> = MemoryBytes(16 << 20)..=Memory
 fn check_volume(found: &mut Violations<'_>, volume: &VolumeMount, before: &[VolumeMount]) {
     let VolumeMount { name, mount_path, size, replicas, replication_interval, max_lag, .. } = volume;
     found.check_name(name);
-    found.check(before.iter().all(|other| other.name != *name), "name", format!("{name:?} is listed twice"));
+    found.check(
+        before.iter().all(|other| other.name != *name),
+        "name",
+        format_args!("{name:?} is listed twice"),
+    );
     found.check_mount_path("mountPath", mount_path);
     found.check_range("size", *size, VOLUME_SIZES);
-    let problem = format!("{replicas} is out of range: use 1, or 2 to keep a replica on another node");
+    let problem = format_args!("{replicas} is out of range: use 1, or 2 to keep a replica on another node");
     found.check((1..=2).contains(replicas), "replicas", problem);
     found.check_duration("replicationInterval", *replication_interval, 5 * SECOND..=DAY);
     if let Some(max_lag) = max_lag {
         found.check(*replicas > 1, "maxLag", "applies only to replicated volumes: set `replicas: 2`");
-        let problem =
-            format!("must be longer than replicationInterval ({})", format_duration(*replication_interval));
+        let problem = format_args!(
+            "must be longer than replicationInterval ({})",
+            format_duration(*replication_interval)
+        );
         found.check(max_lag > replication_interval, "maxLag", problem);
     }
-    let problem = format!("must be greater than 0 and at most the volume's size ({size})");
+    let problem = format_args!("must be greater than 0 and at most the volume's size ({size})");
     found.check(volume.reserve.is_none_or(|reserve| (1..=size.0).contains(&reserve.0)), "reserve", problem);
     if let Some(other) = before.iter().find(|other| paths_overlap(&other.mount_path, mount_path)) {
         found.add("mountPath", format!("overlaps with the mount at {:?}", other.mount_path));
@@ -308,7 +323,7 @@ fn check_volume(found: &mut Violations<'_>, volume: &VolumeMount, before: &[Volu
 fn check_host_paths(found: &mut Violations<'_>, container: &Container) {
     let mut mounted: Vec<_> = container.volumes.iter().map(|volume| &volume.mount_path).collect();
     for (i, wanted) in container.host_paths.iter().enumerate() {
-        let mut found = found.within(format!("hostPaths[{i}]"));
+        let mut found = found.within(format_args!("hostPaths[{i}]"));
         found.check_mount_path("path", &wanted.path);
         found.check_mount_path("mountPath", &wanted.mount_path);
         if let Some(other) = mounted.iter().find(|other| paths_overlap(other, &wanted.mount_path)) {
@@ -343,23 +358,27 @@ fn paths_overlap(one: &str, other: &str) -> bool {
 fn check_env(found: &mut Violations<'_>, container: &Container) {
     let mut seen = BTreeSet::new();
     for (i, var) in container.env.iter().enumerate() {
-        let mut found = found.within(format!("env[{i}]"));
+        let mut found = found.within(format_args!("env[{i}]"));
         let is_named = !var.name.is_empty() && !var.name.contains(['=', '\0']);
-        found.check(is_named, "name", format!("invalid environment variable name {:?}", var.name));
+        found.check(is_named, "name", format_args!("invalid environment variable name {:?}", var.name));
         found.check(!var.value.contains('\0'), "value", "contains a NUL byte");
-        found.check(seen.insert(&var.name), "name", format!("{:?} is set twice", var.name));
+        found.check(seen.insert(&var.name), "name", format_args!("{:?} is set twice", var.name));
     }
 }
 
 fn check_ports(found: &mut Violations<'_>, container: &Container) {
     let (mut listening, mut published) = (BTreeSet::new(), BTreeSet::new());
     for (i, port) in container.ports.iter().enumerate() {
-        let mut found = found.within(format!("ports[{i}]"));
+        let mut found = found.within(format_args!("ports[{i}]"));
         let numbers = [("port", Some(port.port), &mut listening), ("publish", port.publish, &mut published)];
         for (field, number, seen) in numbers {
             let Some(number) = number else { continue };
             found.check(number > 0, field, "must be between 1 and 65535");
-            found.check(seen.insert((number, port.protocol)), field, format!("{number} is listed twice"));
+            found.check(
+                seen.insert((number, port.protocol)),
+                field,
+                format_args!("{number} is listed twice"),
+            );
         }
         if !port.name.is_empty() {
             found.check_name(&port.name);
@@ -378,7 +397,7 @@ fn check_resources(found: &mut Violations<'_>, container: &Container) {
         ("pids", asked.pids, most.pids),
     ] {
         let fits = most == 0 || asked <= most;
-        found.check(fits, format!("requests.{name}"), format!("must not exceed limits.{name}"));
+        found.check(fits, format_args!("requests.{name}"), format_args!("must not exceed limits.{name}"));
     }
 }
 
@@ -402,9 +421,9 @@ pub fn label_violations(labels: &Labels) -> Vec<Violation> {
 pub(crate) fn check_labels(found: &mut Violations<'_>, labels: &Labels) {
     const CHARACTERS: &str = "63 characters of a-z, A-Z, 0-9, '-', '_' and '.'";
     for (key, value) in labels {
-        let problem = format!("label name must be 1 to {CHARACTERS}, after an optional prefix and '/'");
+        let problem = format_args!("label name must be 1 to {CHARACTERS}, after an optional prefix and '/'");
         found.check(is_label_key(key), key, problem);
-        let problem = format!("invalid label value {value:?}: must be at most {CHARACTERS}");
+        let problem = format_args!("invalid label value {value:?}: must be at most {CHARACTERS}");
         found.check(value.len() <= 63 && value.bytes().all(is_label_byte), key, problem);
     }
 }

@@ -56,8 +56,9 @@ fn check_probe_action(found: &mut Violations<'_>, check: &ProbeCheck) {
         ProbeCheck::Http { port, path, scheme: _, headers } => {
             check_port("http.port", *port);
             check_headers(found, "http.headers", headers);
-            let problem =
-                format!("invalid path {path:?}: must start with / and contain no spaces, such as /healthz");
+            let problem = format_args!(
+                "invalid path {path:?}: must start with / and contain no spaces, such as /healthz"
+            );
             found.check(path.starts_with('/') && is_word(path) && !path.contains('#'), "http.path", problem);
         }
         ProbeCheck::Tcp { port } => check_port("tcp.port", *port),
@@ -80,7 +81,11 @@ fn check_probe_action(found: &mut Violations<'_>, check: &ProbeCheck) {
         }
         ProbeCheck::Grpc { port, service } => {
             check_port("grpc.port", *port);
-            found.check(is_word(service), "grpc.service", format!("invalid gRPC service name {service:?}"));
+            found.check(
+                is_word(service),
+                "grpc.service",
+                format_args!("invalid gRPC service name {service:?}"),
+            );
         }
     }
 }
@@ -88,13 +93,13 @@ fn check_probe_action(found: &mut Violations<'_>, check: &ProbeCheck) {
 /// Validates HTTP headers: names must be tokens, and values must have no control characters (RFC 9110, 5.1
 /// and 5.5).
 fn check_headers(found: &mut Violations<'_>, field: &str, headers: &BTreeMap<String, String>) {
-    found.check(headers.len() <= HEADERS_MAX, field, format!("has more than {HEADERS_MAX} headers"));
+    found.check(headers.len() <= HEADERS_MAX, field, format_args!("has more than {HEADERS_MAX} headers"));
     let is_token_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
     let is_text_byte = |byte: u8| byte == b' ' || byte.is_ascii_graphic();
     for (name, value) in headers {
         let is_token = (1..=TEXT_MAX).contains(&name.len()) && name.bytes().all(is_token_byte);
-        found.check(is_token, field, format!("invalid header name {name:?}"));
-        let problem = format!("the value of {name:?} must be printable ASCII, at most {TEXT_MAX} bytes");
+        found.check(is_token, field, format_args!("invalid header name {name:?}"));
+        let problem = format_args!("the value of {name:?} must be printable ASCII, at most {TEXT_MAX} bytes");
         found.check(value.len() <= TEXT_MAX && value.bytes().all(is_text_byte), field, problem);
     }
 }

@@ -11,7 +11,11 @@ const TEXT_BYTES_MAX: usize = 253;
 const DIRECTIVES_BYTES_MAX: usize = 8 << 10;
 
 pub(super) fn check_ingress(found: &mut Violations<'_>, spec: &WorkloadSpec) {
-    found.check(spec.ingress.len() <= ROUTES_MAX, "ingress", format!("has more than {ROUTES_MAX} routes"));
+    found.check(
+        spec.ingress.len() <= ROUTES_MAX,
+        "ingress",
+        format_args!("has more than {ROUTES_MAX} routes"),
+    );
     found.check(
         spec.ingress.is_empty() || !spec.kind.is_job(),
         "ingress",
@@ -27,7 +31,7 @@ fn check_route(found: &mut Violations<'_>, route: &IngressRoute) {
     let domain = host.strip_prefix("*.").unwrap_or(host);
     let is_name = domain.split('.').all(is_label) && (domain.contains('.') || domain == host);
     let is_address = domain.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    let problem = format!(
+    let problem = format_args!(
         "invalid host {host:?}: write a name such as shop.example.com or *.example.com, in lower case, without scheme or port"
     );
     found.check(is_name && !is_address && host.len() <= TEXT_BYTES_MAX, "host", problem);
@@ -43,7 +47,7 @@ fn check_route(found: &mut Violations<'_>, route: &IngressRoute) {
     found.check(
         is_path,
         "path",
-        format!("invalid path {path:?}: write a prefix such as /api, without wildcards"),
+        format_args!("invalid path {path:?}: write a prefix such as /api, without wildcards"),
     );
     match (port, redirect) {
         (Some(port), None) => found.check(*port > 0, "port", "must be between 1 and 65535"),
@@ -53,7 +57,7 @@ fn check_route(found: &mut Violations<'_>, route: &IngressRoute) {
             found.check(
                 is_url,
                 "redirect",
-                format!("invalid URL {url:?}: write one such as https://example.com, without a query"),
+                format_args!("invalid URL {url:?}: write one such as https://example.com, without a query"),
             );
         }
         (None, None) => found.add("port", "is required, unless the route has `redirect`"),
@@ -68,7 +72,11 @@ fn check_route(found: &mut Violations<'_>, route: &IngressRoute) {
         found.check(*tls == TlsMode::Auto, "tlsSecret", "can't be combined with `tls`");
     }
     let is_text = directives.len() <= DIRECTIVES_BYTES_MAX && !directives.contains('\0');
-    found.check(is_text, "directives", format!("must be text of at most {} KiB", DIRECTIVES_BYTES_MAX >> 10));
+    found.check(
+        is_text,
+        "directives",
+        format_args!("must be text of at most {} KiB", DIRECTIVES_BYTES_MAX >> 10),
+    );
 }
 
 fn is_plain(text: &str, also: &str) -> bool {

@@ -13,7 +13,7 @@ pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) 
     found.check(
         all.len() <= CONTAINERS_MAX,
         field,
-        format!(
+        format_args!(
             "{} containers exceed the maximum of {CONTAINERS_MAX}; split them into several workloads. Compose services that share a \
             volume become one workload: mount a shared host directory instead (docs/data.md)",
             all.len()
@@ -30,7 +30,8 @@ pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) 
         if all.len() == 1 {
             continue;
         }
-        let problem = format!("must be at most {CONTAINER_NAME_MAX} characters in a multi-container task");
+        let problem =
+            format_args!("must be at most {CONTAINER_NAME_MAX} characters in a multi-container task");
         found.check(container.name.len() <= CONTAINER_NAME_MAX, "name", problem);
         if container.is_init {
             check_init(found, container);
@@ -94,24 +95,24 @@ fn check_init(found: &mut Violations<'_>, container: &Container) {
 
 fn check_pair(found: &mut Violations<'_>, container: &Container, earlier: &Container) {
     let other = &earlier.name;
-    found.check(container.name != *other, "name", format!("{other:?} is listed twice"));
+    found.check(container.name != *other, "name", format_args!("{other:?} is listed twice"));
     for (i, port) in container.ports.iter().enumerate() {
         let mut theirs = earlier.ports.iter().filter(|theirs| theirs.protocol == port.protocol);
         let problem =
-            format!("container {other} already uses this port, and the containers share one network");
+            format_args!("container {other} already uses this port, and the containers share one network");
         let is_free = theirs.clone().all(|theirs| theirs.port != port.port);
-        found.check(is_free, format!("ports[{i}].port"), &problem);
+        found.check(is_free, format_args!("ports[{i}].port"), problem);
         let is_free = port.publish.is_none() || theirs.all(|theirs| theirs.publish != port.publish);
-        found.check(is_free, format!("ports[{i}].publish"), problem);
+        found.check(is_free, format_args!("ports[{i}].publish"), problem);
     }
     let settings = |v: &VolumeMount| (v.size, v.reserve, v.replicas, v.replication_interval, v.max_lag);
     for (i, volume) in container.volumes.iter().enumerate() {
         let mut same = earlier.volumes.iter().filter(|theirs| theirs.name == volume.name);
         let agrees = same.all(|theirs| settings(theirs) == settings(volume));
-        let problem = format!(
+        let problem = format_args!(
             "container {other} mounts the same volume: size, reserve, replicas, replicationInterval and maxLag must match"
         );
-        found.check(agrees, format!("volumes[{i}]"), problem);
+        found.check(agrees, format_args!("volumes[{i}]"), problem);
     }
 }
 

@@ -21,7 +21,7 @@ pub(super) fn check_placement(found: &mut Violations<'_>, name: &str, spec: &Wor
     let required: Vec<_> = required.filter(|one| is_short(one)).collect();
     if let Some(key) = contradiction(&template.node_selector, &required) {
         let problem =
-            format!("no value of the label {key} satisfies both `nodeSelector` and every `require`");
+            format_args!("no value of the label {key} satisfies both `nodeSelector` and every `require`");
         found.add("template.affinity.nodes", problem);
     }
     if spec.kind == WorkloadKind::Daemon {
@@ -42,15 +42,15 @@ fn check_affinity(found: &mut Violations<'_>, name: &str, affinity: &Affinity) {
         let has_one = rule.require.is_some() != rule.prefer.is_some();
         found.check(has_one, &field, "must have exactly one of `require` and `prefer`");
         let fits = rule.require.iter().chain(&rule.prefer).all(is_short);
-        found.check(fits, &field, format!("is longer than {SELECTOR_BYTES_MAX} bytes"));
+        found.check(fits, &field, format_args!("is longer than {SELECTOR_BYTES_MAX} bytes"));
     }
     for partner in &affinity.with {
         found.check(
             !affinity.away_from.contains(partner),
             "with",
-            format!("{partner} is also in `awayFrom`"),
+            format_args!("{partner} is also in `awayFrom`"),
         );
-        let problem = format!("{partner} is this workload: list only other workloads");
+        let problem = format_args!("{partner} is this workload: list only other workloads");
         found.check(partner.as_str() != name, "with", problem);
     }
 }
@@ -68,13 +68,13 @@ fn check_keys(found: &mut Violations<'_>, template: &Template) {
     let Affinity { nodes, with, away_from } = &template.affinity;
     let lengths = keys.iter().map(|(field, keys)| (*field, keys.len()));
     for (field, length) in lengths.chain([("affinity", nodes.len() + with.len() + away_from.len())]) {
-        found.check(length <= RULES_MAX, field, format!("has more than {RULES_MAX} entries"));
+        found.check(length <= RULES_MAX, field, format_args!("has more than {RULES_MAX} entries"));
     }
     for (field, keys) in &keys {
         for (i, key) in keys.iter().enumerate().take(RULES_MAX) {
-            let problem = format!("invalid name {key:?}: use a label key such as `gpu` or `zone`");
+            let problem = format_args!("invalid name {key:?}: use a label key such as `gpu` or `zone`");
             found.check(is_label_key(key), field, problem);
-            found.check(!keys[..i].contains(key), field, format!("{key:?} is listed twice"));
+            found.check(!keys[..i].contains(key), field, format_args!("{key:?} is listed twice"));
         }
     }
 }
@@ -83,9 +83,9 @@ fn check_autoscaling(found: &mut Violations<'_>, autoscaling: &Autoscaling) {
     let Autoscaling { min_replicas, max_replicas, target_cpu, scale_down_delay } = *autoscaling;
     let problem = "must be at least 1: without a task there is no usage to scale on";
     found.check(min_replicas >= 1, "minReplicas", problem);
-    let problem = format!("{min_replicas} exceeds maxReplicas ({max_replicas})");
+    let problem = format_args!("{min_replicas} exceeds maxReplicas ({max_replicas})");
     found.check(min_replicas <= max_replicas, "minReplicas", problem);
-    let problem = format!("{max_replicas} exceeds the maximum of {REPLICAS_MAX}");
+    let problem = format_args!("{max_replicas} exceeds the maximum of {REPLICAS_MAX}");
     found.check(max_replicas <= REPLICAS_MAX, "maxReplicas", problem);
     let problem = "must be greater than 0: set the target CPU usage per task, such as 500m";
     found.check(target_cpu.0 > 0, "targetCpu", problem);

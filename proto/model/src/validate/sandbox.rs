@@ -64,12 +64,12 @@ pub(super) fn check_sandbox(found: &mut Violations<'_>, container: &Container) {
 fn check_io(found: &mut Violations<'_>, container: &Container) {
     let io = container.io_limits;
     for (field, rate) in [("readBps", io.read_bps), ("writeBps", io.write_bps)] {
-        let problem = format!("is too low: use at least {IO_BPS_MIN}, or omit it for no limit");
-        found.check(rate.is_none_or(|rate| rate >= IO_BPS_MIN), format!("ioLimits.{field}"), problem);
+        let problem = format_args!("is too low: use at least {IO_BPS_MIN}, or omit it for no limit");
+        found.check(rate.is_none_or(|rate| rate >= IO_BPS_MIN), format_args!("ioLimits.{field}"), problem);
     }
     for (field, rate) in [("readIops", io.read_iops), ("writeIops", io.write_iops)] {
-        let problem = format!("is too low: use at least {IOPS_MIN}, or omit it for no limit");
-        found.check(rate.is_none_or(|rate| rate >= IOPS_MIN), format!("ioLimits.{field}"), problem);
+        let problem = format_args!("is too low: use at least {IOPS_MIN}, or omit it for no limit");
+        found.check(rate.is_none_or(|rate| rate >= IOPS_MIN), format_args!("ioLimits.{field}"), problem);
     }
     let problem = "applies only to volumes, and this container has none: add a volume, or remove the limit";
     found.check(crate::is_default(&io) || !container.volumes.is_empty(), "ioLimits", problem);
@@ -82,11 +82,15 @@ fn check_size(found: &mut Violations<'_>, field: &str, size: Option<MemoryBytes>
 }
 
 fn check_tmpfs(found: &mut Violations<'_>, container: &Container) {
-    found.check(container.tmpfs.len() <= TMPFS_MAX, "tmpfs", format!("has more than {TMPFS_MAX} entries"));
+    found.check(
+        container.tmpfs.len() <= TMPFS_MAX,
+        "tmpfs",
+        format_args!("has more than {TMPFS_MAX} entries"),
+    );
     let volumes = container.volumes.iter().map(|volume| &volume.mount_path);
     let mut taken: Vec<_> = volumes.chain(container.host_paths.iter().map(|host| &host.mount_path)).collect();
     for (i, tmpfs) in container.tmpfs.iter().enumerate().take(TMPFS_MAX) {
-        let (found, dir) = (&mut found.within(format!("tmpfs[{i}]")), &tmpfs.mount_path);
+        let (found, dir) = (&mut found.within(format_args!("tmpfs[{i}]")), &tmpfs.mount_path);
         if dir == "/dev/shm" {
             found.add("mountPath", "/dev/shm is mounted in every container: set its size with `shmSize`");
         } else if taken.contains(&dir) {
@@ -108,11 +112,11 @@ fn check_capabilities(found: &mut Violations<'_>, security: &SecurityContext) {
     for (i, name) in security.capabilities.add.iter().enumerate() {
         let problem = refusal(name)
             .map_or_else(|| unknown(name), |why| format!("capability {name} is not allowed: {why}"));
-        found.check(contains_capability(ALLOWED_CAPABILITIES, name), format!("add[{i}]"), problem);
+        found.check(contains_capability(ALLOWED_CAPABILITIES, name), format_args!("add[{i}]"), problem);
     }
     for (i, name) in security.capabilities.drop.iter().enumerate() {
         let is_known = contains_capability(ALLOWED_CAPABILITIES, name) || refusal(name).is_some();
-        found.check(is_known, format!("drop[{i}]"), unknown(name));
+        found.check(is_known, format_args!("drop[{i}]"), unknown(name));
     }
 }
 

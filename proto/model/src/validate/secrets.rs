@@ -25,21 +25,27 @@ fn check_secret(found: &mut Violations<'_>, id: &SecretId, entries: &SecretEntri
     let name = &id.name;
     match id.kind {
         SecretKind::Secret | SecretKind::Config => {
-            found.check(is_full_name(name), "metadata.name", format!("{name:?}: {NAME_RULE}"));
+            found.check(is_full_name(name), "metadata.name", format_args!("{name:?}: {NAME_RULE}"));
             found.check(!entries.is_empty(), "data", "must have at least one key");
         }
         SecretKind::Registry => {
             let is_host = (1..=255).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic());
-            let problem = format!("invalid registry {name:?}: expected HOST or HOST:PORT");
+            let problem = format_args!("invalid registry {name:?}: expected HOST or HOST:PORT");
             found.check(is_host, "metadata.name", problem);
         }
     }
     // An invalid key is often a misplaced secret value, so the message doesn't echo it.
     found.check(entries.keys().all(|key| is_key(key)), "data", KEY_RULE);
-    found.check(entries.len() <= SECRET_KEYS_MAX, "data", format!("has more than {SECRET_KEYS_MAX} keys"));
+    found.check(
+        entries.len() <= SECRET_KEYS_MAX,
+        "data",
+        format_args!("has more than {SECRET_KEYS_MAX} keys"),
+    );
     let bytes: usize = entries.values().map(Vec::len).sum();
-    let problem =
-        format!("is larger than {} KiB: put large files into an image or a volume", SECRET_BYTES_MAX >> 10);
+    let problem = format_args!(
+        "is larger than {} KiB: put large files into an image or a volume",
+        SECRET_BYTES_MAX >> 10
+    );
     found.check(bytes <= SECRET_BYTES_MAX, "data", problem);
 }
 
@@ -55,10 +61,10 @@ pub(super) fn check_sources(found: &mut Violations<'_>, container: &Container) {
         );
         found.check(variable.value.is_empty(), &field, "cannot be combined with `value`: remove one of them");
     }
-    let problem = format!("has more than {FILES_MAX} entries: mount several keys as one directory");
+    let problem = format_args!("has more than {FILES_MAX} entries: mount several keys as one directory");
     found.check(container.files.len() <= FILES_MAX, "files", problem);
     for (i, file) in container.files.iter().enumerate().take(FILES_MAX) {
-        let found = &mut found.within(format!("files[{i}]"));
+        let found = &mut found.within(format_args!("files[{i}]"));
         check_source(found, &file.source.id.kind.to_string(), &file.source);
         if let Some(problem) = mount_path_problem(&file.path).or_else(|| mount_conflict(container, i)) {
             found.add("path", problem);
@@ -83,7 +89,7 @@ fn mount_conflict(container: &Container, index: usize) -> Option<String> {
 
 fn check_source(found: &mut Violations<'_>, field: &str, source: &SecretRef) {
     found.check(source.id.kind != SecretKind::Registry, field, "containers cannot use registry credentials");
-    found.check(is_full_name(&source.id.name), field, format!("{:?}: {NAME_RULE}", source.id.name));
+    found.check(is_full_name(&source.id.name), field, format_args!("{:?}: {NAME_RULE}", source.id.name));
     found.check(source.key.as_deref().is_none_or(is_key), field, KEY_RULE);
 }
 

@@ -9,7 +9,7 @@ use crate::spec::{Labels, Template};
 pub(crate) fn check_size(found: &mut Violations<'_>, labels: &Labels, spec: &impl Serialize) {
     let bytes = stored_bytes(labels) + stored_bytes(spec);
     if bytes > SPEC_BYTES_MAX {
-        let problem = format!(
+        let problem = format_args!(
             "takes {} KiB with its labels, but the fixed limit is {} KiB; move large values into a config or the image",
             bytes.div_ceil(1024),
             SPEC_BYTES_MAX >> 10
@@ -30,7 +30,8 @@ pub(super) fn check_lengths(found: &mut Violations<'_>, template: &Template) {
     for (i, container) in template.containers.iter().enumerate() {
         let mounts = container.volumes.len() + container.host_paths.len();
         if mounts > MOUNTS_MAX {
-            let problem = format!("has {mounts} volumes and host paths, but the fixed limit is {MOUNTS_MAX}");
+            let problem =
+                format_args!("has {mounts} volumes and host paths, but the fixed limit is {MOUNTS_MAX}");
             found.add(template.container_path(i), problem);
         }
     }
