@@ -8,15 +8,14 @@ use crate::config::{Config, Timing};
 use crate::raft::error::{ProposeError, ReadError};
 use crate::raft::host::RaftHandle;
 use crate::raft::peers::Peers;
+use crate::raft::submit::{ATTEMPT_TIMEOUT, Submitter};
 use crate::vault::Vault;
-use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
 use dray_model::{LogMismatch, NodeName};
 use dray_proto::internal::raft_service_client::RaftServiceClient;
-use dray_proto::internal::{ProposeRequest, RaftStatusRequest, ReadIndexRequest, VoterStatus};
-use dray_proto::status::{Reason, not_leader};
+use dray_proto::internal::{RaftStatusRequest, VoterStatus};
+use dray_proto::status::not_leader;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use scheduler_core::codec::{decode_result, encode_forwarded};
 use scheduler_core::load::Metrics;
 use scheduler_core::replica::AppliedProposal;
 use scheduler_core::{ClusterVersion, Command, Op, Reply, State};
@@ -37,8 +36,6 @@ const OUTAGE_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 pub const FRESHNESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long streams go on without such a check. Longer than an election.
 pub const STALENESS_MAX: Duration = Duration::from_secs(5);
-/// Timeout for a single request to the Raft leader.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for fetching another scheduler's status.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Delay between attempts to reach the Raft leader.
@@ -61,6 +58,7 @@ pub async fn try_call<T>(limit: Duration, call: impl Future<Output = RpcResult<T
 pub struct Cluster {
     handle: RaftHandle,
     peers: Peers,
+    submitter: Submitter,
     id: u64,
     /// The address at which others reach this scheduler.
     address: SocketAddr,
@@ -79,8 +77,6 @@ pub struct Cluster {
     /// Resource usage reported by the nodes. Empty unless this scheduler is the leader.
     metrics: Arc<Mutex<Metrics>>,
     current_at: Arc<Mutex<Instant>>,
-    /// When this scheduler asked the leader for a read index, and the answer. Locked during a request.
-    leaders_read_index: Arc<tokio::sync::Mutex<Option<(Instant, u64)>>>,
 }
 
 impl Cluster {
@@ -89,6 +85,7 @@ impl Cluster {
         let serial = dray_linux::clock::unix_us();
         Cluster {
             id: handle.config().id,
+            submitter: Submitter::start(handle.clone(), peers.clone()),
             handle,
             peers,
             address: config.advertise,
@@ -102,7 +99,6 @@ impl Cluster {
             backup_error: Arc::default(),
             metrics: Arc::default(),
             current_at: Arc::new(Mutex::new(Instant::now())),
-            leaders_read_index: Arc::default(),
         }
     }
 
@@ -349,23 +345,10 @@ impl Cluster {
     }
 
     async fn attempt(&self, command: &Command) -> Result<Reply, ProposeError> {
-        let AppliedProposal { result, index } = match self.leader_channel() {
-            None => self.handle.propose(command.clone()).await?,
-            Some(leader) => self.forward(leader, command).await?,
-        };
+        let AppliedProposal { result, index } = self.submitter.propose(command).await?;
         let applied = timeout(ATTEMPT_TIMEOUT, self.handle.wait_applied(index)).await;
         let reply = result.map_err(|refusal| ProposeError::Refused(Box::new(refusal)))?;
         applied.map(|()| reply).map_err(|_| ProposeError::Unknown)
-    }
-
-    async fn forward(&self, leader: Channel, command: &Command) -> Result<AppliedProposal, ProposeError> {
-        let request = ProposeRequest { command: encode_forwarded(command)?.into() };
-        // A transaction's reply has the warnings of each workload.
-        let mut leader = RaftServiceClient::new(leader).max_decoding_message_size(STATE_MESSAGE_BYTES_MAX);
-        let response = timeout(ATTEMPT_TIMEOUT, leader.propose(request)).await;
-        let response =
-            response.map_err(|_| ProposeError::Unknown)?.map_err(classify_forward_error)?.into_inner();
-        Ok(AppliedProposal { result: decode_result(&response.outcome)?, index: response.index })
     }
 
     /// Returns the gRPC channel to the Raft leader, or `None` if the leader is this scheduler or unknown.
@@ -421,33 +404,8 @@ impl Cluster {
         }
     }
 
-    /// Asks the leader for a read index. Concurrent callers share a request, if that starts after they have asked.
-    async fn remote_read_index(&self) -> Option<u64> {
-        let asked_at = Instant::now();
-        let mut last = self.leaders_read_index.lock().await;
-        if let Some((started_at, index)) = *last
-            && started_at > asked_at
-        {
-            return Some(index);
-        }
-
-        let started_at = Instant::now();
-        let mut leader = RaftServiceClient::new(self.leader_channel()?);
-        let index = leader.read_index(ReadIndexRequest {}).await.ok()?.into_inner().index;
-        *last = Some((started_at, index));
-        Some(index)
-    }
-
     async fn try_read_barrier(&self) -> Option<()> {
-        let mut status = self.handle.subscribe_status();
-        let index = match self.leader_channel() {
-            None => self.local_read_index().await.ok()?,
-            // Cancel safe: the next caller asks again. A request to a dead leader must not hold up those to its successor.
-            Some(_) => tokio::select! {
-                index = timeout(ATTEMPT_TIMEOUT, self.remote_read_index()) => index.ok()??,
-                _ = status.changed() => return None,
-            },
-        };
+        let index = self.submitter.read_index().await?;
         timeout(ATTEMPT_TIMEOUT, self.handle.wait_applied(index)).await.ok()?;
 
         *self.current_at.lock() = Instant::now();
@@ -473,17 +431,6 @@ async fn retry_proposal<F: Future<Output = Result<Reply, ProposeError>>>(
             return Err(if unknown { ProposeError::Unknown } else { ProposeError::NoLeader });
         }
         tokio::time::sleep(RETRY_DELAY).await;
-    }
-}
-
-/// Decides from the gRPC error of a Raft proposal that was forwarded to the leader whether a retry is safe.
-fn classify_forward_error(status: Status) -> ProposeError {
-    match Reason::of(&status) {
-        Some(Reason::NotLeader) => ProposeError::NotLeader(None),
-        Some(Reason::Overloaded) => ProposeError::Overloaded,
-        Some(Reason::MalformedCommand) => ProposeError::Malformed(status.message().into()),
-        // After a transport error, the request may or may not have been sent.
-        _ => ProposeError::Unknown,
     }
 }
 

@@ -6,5 +6,6 @@ pub mod log;
 pub mod peers;
 pub mod ring;
 pub mod snapshot_file;
+pub mod submit;
 pub mod transport;
 pub mod wal;

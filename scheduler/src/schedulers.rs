@@ -4,20 +4,17 @@ use crate::audit::AuditLog;
 use crate::auth;
 use crate::cluster::{Cluster, RpcResult};
 use crate::membership::removal;
-use crate::raft::error::ProposeError;
 use crate::raft::host::RaftHandle;
+use crate::raft::submit;
 use crate::transfers::{ProgressTracker, stream_to_follower};
 use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
 use dray_proto::internal::raft_service_server::{self, RaftServiceServer};
 use dray_proto::internal::{
-    InitializeRequest, InitializeResponse, NodeUsageReport, ProposeRequest, ProposeResponse, RaftFrame,
-    RaftSendResponse, RaftStatusRequest, ReadIndexRequest, ReadIndexResponse, TransferProgress,
-    TransfersRequest, UsageRequest, VoterStatus,
+    InitializeRequest, InitializeResponse, NodeUsageReport, RaftFrame, RaftSendResponse, RaftStatusRequest,
+    SubmitRequest, SubmitResponse, TransferProgress, TransfersRequest, UsageRequest, VoterStatus,
 };
 use dray_proto::v1::{AuditEntry, ExportAuditLogRequest};
 use futures::stream::BoxStream;
-use scheduler_core::codec::{decode_command, encode_result};
-use scheduler_core::replica::AppliedProposal;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Interceptor;
@@ -82,18 +79,9 @@ impl raft_service_server::RaftService for RaftService {
         Ok(Response::new(RaftSendResponse {}))
     }
 
-    async fn propose(&self, request: Request<ProposeRequest>) -> RpcResult<ProposeResponse> {
+    async fn submit(&self, request: Request<SubmitRequest>) -> RpcResult<SubmitResponse> {
         self.require_member(&request)?;
-        let command = decode_command(&request.into_inner().command).map_err(ProposeError::from)?;
-        let AppliedProposal { result, index } = self.cluster.propose_local(command).await?;
-        let outcome = encode_result(&result).map_err(ProposeError::from)?.into();
-        Ok(Response::new(ProposeResponse { outcome, index }))
-    }
-
-    async fn read_index(&self, request: Request<ReadIndexRequest>) -> RpcResult<ReadIndexResponse> {
-        self.require_member(&request)?;
-        let index = self.cluster.local_read_index().await?;
-        Ok(Response::new(ReadIndexResponse { index }))
+        Ok(Response::new(submit::execute(self.handle(), request.into_inner()).await))
     }
 
     async fn transfers(&self, request: Request<TransfersRequest>) -> RpcResult<Self::TransfersStream> {

@@ -29,7 +29,7 @@ async fn connect(client: &Credentials, server: &Credentials) -> Option<(Connecti
     let expected = ExpectedPeer::Exactly(server.certificate().unwrap().peer);
     let channel = client.channel_to(&listener.local_addr().unwrap().to_string(), expected).unwrap();
     let mut raft = crate::internal::raft_service_client::RaftServiceClient::new(channel);
-    let mut call = tokio::spawn(async move { raft.read_index(crate::internal::ReadIndexRequest {}).await });
+    let mut call = tokio::spawn(async move { raft.submit(crate::internal::SubmitRequest::default()).await });
     let (daemons, others) = server.incoming(listener);
     let mut incoming = daemons.merge(tokio_stream::wrappers::ReceiverStream::new(others));
     tokio::select! {

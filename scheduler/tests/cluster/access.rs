@@ -66,7 +66,7 @@ async fn raft_service_rejects_non_members() {
     let leader = lab.leader().await;
     for holder in ["dray://node/node-1", "dray://user/admin", "dray://scheduler/9"] {
         let mut client = RaftServiceClient::new(lab.channel_as(holder, leader));
-        let refused = client.read_index(internal::ReadIndexRequest {}).await.unwrap_err();
+        let refused = client.submit(internal::SubmitRequest::default()).await.unwrap_err();
         assert_eq!(refused.code(), Code::PermissionDenied, "{holder}");
         // A scheduler may have been added in entries that the receiver has yet to get from it.
         let expected = if holder.contains("scheduler") { None } else { Some(Code::PermissionDenied) };
@@ -84,7 +84,10 @@ async fn unix_socket_needs_no_certificate() {
     let channel = Endpoint::from_shared(format!("unix:{}", path.display())).unwrap().connect().await.unwrap();
     WorkloadServiceClient::new(channel.clone()).apply_workload(workload("redis", 1)).await.unwrap();
     let mut raft = RaftServiceClient::new(channel);
-    assert_eq!(raft.read_index(internal::ReadIndexRequest {}).await.unwrap_err().code(), Code::Unimplemented);
+    assert_eq!(
+        raft.submit(internal::SubmitRequest::default()).await.unwrap_err().code(),
+        Code::Unimplemented
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -158,5 +158,7 @@ async fn import_image(lab: &TestCluster, leader: u64, node: &str) {
         Op::ImportImage { node: node.parse().unwrap(), reference: "redis:7".into(), digest, size_bytes: 1 };
     let command = encode_command(&Command::new(0, op)).unwrap().into();
     let mut raft = RaftServiceClient::new(lab.channel_as("dray://scheduler/1", leader));
-    raft.propose(internal::ProposeRequest { command }).await.unwrap();
+    let response =
+        raft.submit(internal::SubmitRequest { commands: vec![command] }).await.unwrap().into_inner();
+    assert!(response.index > 0, "{response:?}");
 }

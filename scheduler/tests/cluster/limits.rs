@@ -19,8 +19,10 @@ async fn large_proposal_from_node_is_rejected_unread() {
     let leader = lab.leader().await;
     let before = lab.peak_memory_kib(leader);
     let mut client = RaftServiceClient::new(lab.channel_as("dray://node/node-1", leader));
-    let refused =
-        client.propose(internal::ProposeRequest { command: vec![1; 64 << 20].into() }).await.unwrap_err();
+    let refused = client
+        .submit(internal::SubmitRequest { commands: vec![vec![1; 64 << 20].into()] })
+        .await
+        .unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
     // The HTTP/2 flow control window lets a client send 8 MiB before the server reads anything.
     let grown = lab.peak_memory_kib(leader).saturating_sub(before);
