@@ -63,7 +63,7 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     let transfers = ProgressTracker::default();
     let endpoints = EndpointsService::new(cluster.clone());
     let agents = AgentChannels::new(credentials.clone());
-    let audit = AuditLog::new(&config.data_dir);
+    let audit = AuditLog::start(&config.data_dir).context("failed to start the audit log's thread")?;
     let api = Api::new(cluster.clone(), credentials.clone(), transfers.clone(), audit.clone());
     let pull = api.clone().puller();
     let services = Services {

@@ -7,7 +7,6 @@ use dray_api::json::rfc3339;
 use dray_proto::time::{WireTime, from_us};
 use dray_proto::v1 as wire;
 use futures::stream::{BoxStream, StreamExt};
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -16,7 +15,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
@@ -24,12 +23,30 @@ use tonic::Status;
 const DAYS_KEPT: usize = 90;
 /// How much one user may add to a day's file: about 150,000 calls.
 const USER_BYTES_PER_DAY: usize = 32 << 20;
+/// Further callers wait for room in the writer's queue.
+const QUEUE_LEN: usize = 1024;
 
 /// A handle to the audit log. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct AuditLog {
-    dir: Arc<Path>,
-    today: Arc<Mutex<Option<Day>>>,
+    dir: Directory,
+    appends: mpsc::Sender<Append>,
+}
+
+#[derive(Debug, Clone)]
+struct Directory(Arc<Path>);
+
+/// Owns today's file. It has a thread, so that a slow disk stalls only the calls that are audited.
+struct Writer {
+    dir: Directory,
+    today: Option<Day>,
+}
+
+#[derive(Debug)]
+struct Append {
+    entry: Entry,
+    quota: Quota,
+    done: oneshot::Sender<Result<(), AppendError>>,
 }
 
 /// One line of the log. The fields are those of [`wire::AuditEntry`].
@@ -74,14 +91,23 @@ struct Day {
 }
 
 impl AuditLog {
-    pub fn new(data_dir: &Path) -> AuditLog {
-        AuditLog { dir: data_dir.join("audit").into(), today: Arc::default() }
+    /// Starts the thread that writes the log. It ends with the last handle.
+    ///
+    /// # Errors
+    /// Fails if the thread can't be created.
+    pub fn start(data_dir: &Path) -> io::Result<AuditLog> {
+        let dir = Directory(data_dir.join("audit").into());
+        let (appends, queue) = mpsc::channel(QUEUE_LEN);
+
+        let writer = Writer { dir: dir.clone(), today: None };
+        std::thread::Builder::new().name("audit".into()).spawn(move || writer.run(queue))?;
+        Ok(AuditLog { dir, appends })
     }
 
     pub async fn append(&self, entry: Entry, quota: Quota) -> Result<(), AppendError> {
-        let log = self.clone();
-        let appended =
-            tokio::task::spawn_blocking(move || log.append_at(entry, quota, dray_linux::clock::unix_us));
+        let (done, appended) = oneshot::channel();
+        // If the writer has ended, this drops `done`.
+        let _ = self.appends.send(Append { entry, quota, done }).await;
         appended.await.map_err(io::Error::other)?
     }
 
@@ -90,34 +116,47 @@ impl AuditLog {
         &self,
         request: wire::ExportAuditLogRequest,
     ) -> BoxStream<'static, Result<wire::AuditEntry, Status>> {
-        let (log, (sender, entries)) = (self.clone(), mpsc::channel(64));
+        let dir = self.dir.clone();
+        let (sender, entries) = mpsc::channel(64);
         tokio::task::spawn_blocking(move || {
-            if let Err(error) = log.scan(&request, |entry| sender.blocking_send(Ok(entry)).is_ok()) {
+            if let Err(error) = dir.scan(&request, |entry| sender.blocking_send(Ok(entry)).is_ok()) {
                 let _ = sender
                     .blocking_send(Err(Status::internal(format!("failed to read the audit log: {error}"))));
             }
         });
         ReceiverStream::new(entries).boxed()
     }
+}
 
-    /// Reads the clock under the lock, so that a file is ordered by time.
-    fn append_at(&self, entry: Entry, quota: Quota, now_us: impl FnOnce() -> u64) -> Result<(), AppendError> {
-        let (mut today, now_us) = (self.today.lock(), now_us());
-        let (path, entry) = (self.path(now_us), Entry { at: rfc3339(now_us), ..entry });
+impl Writer {
+    fn run(mut self, mut queue: mpsc::Receiver<Append>) {
+        while let Some(Append { entry, quota, done }) = queue.blocking_recv() {
+            // The call may have been canceled.
+            let _ = done.send(self.append(entry, quota, dray_linux::clock::unix_us()));
+        }
+    }
+
+    fn append(&mut self, entry: Entry, quota: Quota, now_us: u64) -> Result<(), AppendError> {
+        let entry = Entry { at: rfc3339(now_us), ..entry };
         let line = serde_json::to_string(&entry).map_err(io::Error::other)? + "\n";
-        let open = today.take().filter(|day| day.path == path);
-        let day = today.insert(open.map_or_else(|| self.open(path), Ok)?);
+
+        let path = self.dir.path(now_us);
+        let open = self.today.take().filter(|day| day.path == path);
+        let day = self.today.insert(open.map_or_else(|| self.dir.open(path), Ok)?);
+
         let used = day.bytes_by_user.entry(entry.user.clone()).or_default();
         if quota == Quota::Daily && *used + line.len() > USER_BYTES_PER_DAY {
             return Err(AppendError::Quota(entry.user));
         }
         *used += line.len();
         // After a partial write, reopening the file ends the line.
-        Ok(day.file.write_all(line.as_bytes()).inspect_err(|_| *today = None)?)
+        Ok(day.file.write_all(line.as_bytes()).inspect_err(|_| self.today = None)?)
     }
+}
 
+impl Directory {
     fn open(&self, path: PathBuf) -> io::Result<Day> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
         let mut file = File::options().create(true).append(true).read(true).open(&path)?;
         let mut last = [b'\n'];
         file.read_at(&mut last, file.metadata()?.len().saturating_sub(1))?;
@@ -155,12 +194,12 @@ impl AuditLog {
 
     fn path(&self, at_us: u64) -> PathBuf {
         let time = rfc3339(at_us);
-        self.dir.join(format!("{}.jsonl", time.split('T').next().unwrap_or_default()))
+        self.0.join(format!("{}.jsonl", time.split('T').next().unwrap_or_default()))
     }
 
     /// Returns the log's files, oldest first.
     fn files(&self) -> io::Result<Vec<PathBuf>> {
-        let mut paths = match fs::read_dir(&self.dir) {
+        let mut paths = match fs::read_dir(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             found => found?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?,
         };
@@ -190,33 +229,37 @@ mod tests {
 
     const DAY_US: u64 = 86_400_000_000;
 
-    fn append(log: &AuditLog, user: &str, bytes: usize, day: u64) -> Result<(), AppendError> {
-        let entry = Entry { user: user.into(), detail: "x".repeat(bytes), ..Entry::default() };
-        log.append_at(entry, Quota::Daily, || day * DAY_US + 1000)
+    fn writer(dir: &Path) -> Writer {
+        Writer { dir: Directory(dir.into()), today: None }
     }
 
-    fn users(log: &AuditLog, since_day: u64) -> Vec<String> {
+    fn append(log: &mut Writer, user: &str, bytes: usize, day: u64) -> Result<(), AppendError> {
+        let entry = Entry { user: user.into(), detail: "x".repeat(bytes), ..Entry::default() };
+        log.append(entry, Quota::Daily, day * DAY_US + 1000)
+    }
+
+    fn users(log: &Writer, since_day: u64) -> Vec<String> {
         let request = wire::ExportAuditLogRequest { since: from_us(since_day * DAY_US), user: String::new() };
         let mut users = Vec::new();
         let take = |entry: wire::AuditEntry| {
             users.push(entry.user);
             true
         };
-        log.scan(&request, take).unwrap();
+        log.dir.scan(&request, take).unwrap();
         users
     }
 
     #[test]
     fn flooding_user_is_refused_and_evicts_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let log = AuditLog::new(dir.path());
-        append(&log, "ann", 1, 1).unwrap();
-        append(&log, "eve", USER_BYTES_PER_DAY - 200, 1).unwrap();
-        for log in [log.clone(), AuditLog::new(dir.path())] {
-            assert!(matches!(append(&log, "eve", 100, 1), Err(AppendError::Quota(_))));
+        let mut log = writer(dir.path());
+        append(&mut log, "ann", 1, 1).unwrap();
+        append(&mut log, "eve", USER_BYTES_PER_DAY - 200, 1).unwrap();
+        for log in [&mut log, &mut writer(dir.path())] {
+            assert!(matches!(append(log, "eve", 100, 1), Err(AppendError::Quota(_))));
         }
-        append(&log, "bob", 100, 1).unwrap();
-        append(&log, "eve", 100, 2).unwrap();
+        append(&mut log, "bob", 100, 1).unwrap();
+        append(&mut log, "eve", 100, 2).unwrap();
         assert_eq!(users(&log, 0), ["ann", "eve", "bob", "eve"]);
         assert_eq!(users(&log, 2), ["eve"]);
     }
@@ -224,13 +267,13 @@ mod tests {
     #[test]
     fn torn_line_and_clock_jump_cost_no_other_entry() {
         let dir = tempfile::tempdir().unwrap();
-        append(&AuditLog::new(dir.path()), "ann", 1, 1).unwrap();
-        let log = AuditLog::new(dir.path());
-        File::options().append(true).open(log.path(DAY_US)).unwrap().write_all(b"{\"at\":").unwrap();
-        append(&log, "bob", 1, 1).unwrap();
-        append(&log, "cid", 1, 40_000).unwrap();
+        append(&mut writer(dir.path()), "ann", 1, 1).unwrap();
+        let mut log = writer(dir.path());
+        File::options().append(true).open(log.dir.path(DAY_US)).unwrap().write_all(b"{\"at\":").unwrap();
+        append(&mut log, "bob", 1, 1).unwrap();
+        append(&mut log, "cid", 1, 40_000).unwrap();
         assert_eq!(users(&log, 0), ["ann", "bob", "cid"]);
-        (2..200).for_each(|day| append(&log, "ann", 1, day).unwrap());
-        assert_eq!(log.files().unwrap().len(), DAYS_KEPT);
+        (2..200).for_each(|day| append(&mut log, "ann", 1, day).unwrap());
+        assert_eq!(log.dir.files().unwrap().len(), DAYS_KEPT);
     }
 }
