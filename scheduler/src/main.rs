@@ -10,6 +10,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use tokio::runtime::{Builder, Runtime};
 
+/// glibc's allocator keeps what large requests have freed, in each of its arenas, and takes an eighth of a write's time.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The replicated scheduler of a Dray cluster.
 #[derive(Parser)]
 #[command(version)]

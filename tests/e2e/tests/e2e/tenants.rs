@@ -311,7 +311,7 @@ fn campaign_flooding_tenant_hurts_nobody() -> Result<()> {
                 cluster.restart(&cluster.leader()?)?;
             }
             let applies = time_applies(&victim, tenth)?;
-            memory_mib.push(schedulers.iter().map(|name| resident_mib(cluster, name)).sum::<Result<u64>>()?);
+            memory_mib.push(lasting_mib(cluster, &schedulers)?);
             eprintln!("flooded: {applies}; the schedulers have {} MiB", memory_mib[round]);
         }
 
@@ -323,10 +323,8 @@ fn campaign_flooding_tenant_hurts_nobody() -> Result<()> {
         let errors = client.stop().errors;
         ensure!(errors.is_empty(), "client errors: {errors:?}");
         ensure!(statuses.contains_key(&200) && !statuses.contains_key(&500), "{statuses:?}");
-        ensure!(
-            memory_mib[9] < memory_mib[5].max(memory_mib[6]) * 5 / 4,
-            "memory keeps growing: {memory_mib:?}"
-        );
+        let [before, after] = [4..7, 7..10].map(|rounds| memory_mib[rounds].iter().sum::<u64>());
+        ensure!(after < before * 11 / 10, "memory keeps growing: {memory_mib:?}");
         Ok(())
     })
 }
@@ -359,6 +357,17 @@ fn time_applies(user: &User<'_>, duration: Duration) -> Result<String> {
     times.sort();
     let [median, slow] = [50, 95].map(|percentile| times[times.len() * percentile / 100]);
     Ok(format!("apply takes {median:.0?}, and {slow:.0?} at the 95th percentile"))
+}
+
+/// Returns the least that the daemons have together within two seconds, which leaves out the requests in progress.
+fn lasting_mib(cluster: &Cluster, daemons: &[&str]) -> Result<u64> {
+    let mut least = u64::MAX;
+    for _ in 0..10 {
+        let total = daemons.iter().map(|name| resident_mib(cluster, name)).sum::<Result<u64>>()?;
+        least = least.min(total);
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    Ok(least)
 }
 
 fn resident_mib(cluster: &Cluster, daemon: &str) -> Result<u64> {
