@@ -21,6 +21,7 @@ fn main() -> Result<()> {
     let mut config = tonic_prost_build::Config::new();
     config.enable_type_names();
     tonic_prost_build::configure()
+        .codec_path("crate::codec::Codec")
         .bytes(".dray")
         .btree_map(".dray")
         .skip_debug([

@@ -16,6 +16,7 @@
 pub mod accept;
 pub mod authority;
 pub mod backup;
+mod codec;
 pub mod connect;
 pub mod convert;
 pub mod discovery;

@@ -25,8 +25,8 @@ use dray_model::{NodeName, VolumeDir};
 use dray_proto::convert::ValidationError;
 use dray_proto::internal as wire;
 use dray_proto::tls::Certificate;
-use futures::StreamExt;
 use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use prost::Message as _;
 use scheduler_core::apply::plan_record_volumes;
@@ -191,7 +191,7 @@ struct Attachment {
 
 #[tonic::async_trait]
 impl session_service_server::SessionService for SessionService {
-    type AttachStream = ReceiverStream<Result<wire::SchedulerMessage, Status>>;
+    type AttachStream = BoxStream<'static, Result<wire::SchedulerMessage, Status>>;
     type RelayStream = BoxStream<'static, Result<wire::RelayedBytes, Status>>;
 
     async fn relay(&self, request: Request<Streaming<wire::RelayedBytes>>) -> RpcResult<Self::RelayStream> {
@@ -233,9 +233,8 @@ impl session_service_server::SessionService for SessionService {
         self.record_unknown_volumes(&name, volumes).await?;
         tracing::info!(node = %name, "agent attached");
         let (queue, responses) = mpsc::channel(SESSION_QUEUE_LEN);
-        let welcome = wire::SchedulerMessage { message: Some(Message::Welcome(welcome)) };
         // This can't fail: the queue is empty and its receiver is still in scope.
-        let _ = queue.try_send(Ok(welcome));
+        let _ = queue.try_send(Ok(Message::Welcome(welcome).into()));
         let attached = ActiveSession::new(
             (name, session, cluster_version),
             self.clone(),
@@ -243,7 +242,10 @@ impl session_service_server::SessionService for SessionService {
             Renewer::new(&certificate),
         );
         tokio::spawn(attached.run(messages, signals));
-        Ok(Response::new(ReceiverStream::new(responses)))
+
+        let responses = ReceiverStream::new(responses)
+            .map_ok(|message: Box<Message>| wire::SchedulerMessage { message: Some(*message) });
+        Ok(Response::new(responses.boxed()))
     }
 }
 

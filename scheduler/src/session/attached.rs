@@ -26,7 +26,8 @@ use tonic::{Status, Streaming};
 use wire::agent_message::Message::{CatalogApplied, Heartbeat, Hello, Progress, Report, Usage};
 use wire::scheduler_message::Message;
 
-type ResponseSender = mpsc::Sender<Result<wire::SchedulerMessage, Status>>;
+/// The messages are boxed, because even an empty channel has room for 32 of them.
+type ResponseSender = mpsc::Sender<Result<Box<Message>, Status>>;
 
 /// Interval for recomputing a node's assignment while the node lacks a container image. This polls because a
 /// change in which nodes hold the image, and can supply it, triggers no notification.
@@ -123,7 +124,7 @@ impl ActiveSession {
                 permit = queue.reserve(), if changed => {
                     let Ok(permit) = permit else { return None };
                     changed = false;
-                    if let Some(message) = self.next_assignment() { permit.send(Ok(message)) }
+                    if let Some(message) = self.next_assignment() { permit.send(Ok(message.into())) }
                 }
                 _ = &mut signals.ended => return Some(self.superseded()),
                 () = queue.closed() => return None,
@@ -163,9 +164,7 @@ impl ActiveSession {
         if applied.wants_confirmation {
             let index = self.cluster.handle().view(|state| self.sessions.confirmed_catalog_index(state));
             // If the queue is full, the node asks again.
-            let _ = self
-                .queue
-                .try_send(Ok(wire::SchedulerMessage { message: Some(Message::CatalogConfirmed(index)) }));
+            self.try_send(Message::CatalogConfirmed(index));
         }
     }
 
@@ -174,7 +173,7 @@ impl ActiveSession {
         if let Ok(permit) = self.queue.try_reserve()
             && let Some(renewal) = self.renewer.next(&self.cluster)?
         {
-            permit.send(Ok(wire::SchedulerMessage { message: Some(Message::Renewal(renewal)) }));
+            permit.send(Ok(Message::Renewal(renewal).into()));
         }
         Ok(())
     }
@@ -196,8 +195,7 @@ impl ActiveSession {
         if let Some(arrived) = arrived.filter(|arrived| !arrived.tasks.is_empty()) {
             // Best effort: if the histories are dropped, the next leader just has less history for these
             // tasks.
-            let message = Some(Message::Histories(histories_to_wire(&arrived)));
-            let _ = self.queue.try_send(Ok(wire::SchedulerMessage { message }));
+            self.try_send(Message::Histories(histories_to_wire(&arrived)));
         }
     }
 
@@ -266,14 +264,18 @@ impl ActiveSession {
     /// renewed.
     fn acknowledge(&self, confirmed: Option<u64>) {
         if let Some(sequence) = confirmed {
-            let message = Message::HeartbeatAck(wire::HeartbeatAck { sequence });
-            let _ = self.queue.try_send(Ok(wire::SchedulerMessage { message: Some(message) }));
+            self.try_send(Message::HeartbeatAck(wire::HeartbeatAck { sequence }));
         }
+    }
+
+    /// Sends a message, unless the queue is full or the agent has disconnected.
+    fn try_send(&self, message: Message) {
+        let _ = self.queue.try_send(Ok(message.into()));
     }
 
     /// Returns the next message with the node's assignment (everything that it must run and know): the full
     /// assignment first, then diffs. `None` if nothing changed.
-    fn next_assignment(&mut self) -> Option<wire::SchedulerMessage> {
+    fn next_assignment(&mut self) -> Option<Message> {
         let checkpoint_assignments = self.sessions.checkpoint_assignments();
         let (next, diff, lacks_images) = self.cluster.handle().view(|state| {
             let next = assignment_with(state, &self.name, &checkpoint_assignments);
@@ -287,6 +289,6 @@ impl ActiveSession {
             Some(diff) => Message::Diff(diff?.into()),
         };
         self.sent = Some(next);
-        Some(wire::SchedulerMessage { message: Some(message) })
+        Some(message)
     }
 }
