@@ -23,13 +23,16 @@ const TIME_DIVISOR: u32 = 10;
 /// How far a tenant may be ahead of that, so that a short burst doesn't wait.
 const BURST: Duration = Duration::from_secs(2);
 
-/// What work outside of a turn is charged: for TLS and HTTP, for a write's disk syncs, for a node's work, and for decoding, storing and
-/// sending a MiB. These are estimates.
+/// What work outside of a turn is charged: for TLS and HTTP, for a write's disk syncs, and for a node's work. These are
+/// estimates.
 pub const CALL_COST: Duration = Duration::from_micros(200);
 pub const WRITE_COST: Duration = Duration::from_millis(2);
 pub const AGENT_CALL_COST: Duration = Duration::from_millis(1);
 pub const FILE_CALL_COST: Duration = Duration::from_millis(20);
-const MIB_COST: Duration = Duration::from_millis(50);
+/// What a MiB is charged for being decoded, stored or sent.
+pub const MIB_COST: Duration = Duration::from_millis(50);
+/// A MiB of JSON took from 90 to 320 ms to transcode and decode, depending on the size of its objects.
+pub const REST_MIB_COST: Duration = Duration::from_millis(200);
 
 /// The shares of all users who have made a call.
 #[derive(Debug, Clone, Default)]
@@ -120,8 +123,8 @@ impl Drop for Turn {
 }
 
 /// Returns what a request or a command of this size is charged.
-pub fn cost_of_bytes(bytes: u64) -> Duration {
-    MIB_COST * u32::try_from(bytes >> 10).unwrap_or(u32::MAX) / 1024
+pub fn cost_of_bytes(bytes: u64, mib_cost: Duration) -> Duration {
+    mib_cost * u32::try_from(bytes >> 10).unwrap_or(u32::MAX) / 1024
 }
 
 #[cfg(test)]

@@ -16,6 +16,8 @@ use tonic::service::Routes;
 use tonic::{Code, Status, Streaming};
 use tower::ServiceExt;
 
+/// A message as gRPC sends it.
+pub(crate) type Frame = Vec<u8>;
 /// The messages of a request after the first one.
 pub(crate) type Requests = BoxStream<'static, Result<DynamicMessage, Status>>;
 /// The messages of a response. Dropping them cancels the call.
@@ -31,14 +33,14 @@ pub(crate) struct Call {
 
 impl Call {
     /// Runs the handler until it has returned its response or its stream.
-    pub(crate) async fn start(self, first: DynamicMessage, rest: Requests) -> Result<Responses, Error> {
+    pub(crate) async fn start(self, first: Frame, rest: Requests) -> Result<Responses, Error> {
         let Call { grpc, route, mut head } = self;
         let path = format!("/{}/{}", route.call.parent_service().full_name(), route.call.name());
         head.uri = Uri::try_from(path).map_err(Error::internal)?;
         head.method = Method::POST;
         head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         head.headers.remove(header::CONTENT_LENGTH);
-        let frames = stream::iter([Ok(first)]).chain(rest).map(|message| frame(&message?));
+        let frames = stream::iter([Ok(first)]).chain(rest.map(|message| frame(&message?)));
         let Ok(response) = grpc.oneshot(Request::from_parts(head, Body::from_stream(frames))).await;
         if let Some(status) =
             Status::from_header_map(response.headers()).filter(|status| status.code() != Code::Ok)
@@ -58,7 +60,7 @@ pub(crate) fn broken_request() -> Status {
 }
 
 /// Encodes a message for gRPC: a zero for "not compressed", the length, and the message.
-fn frame(message: &DynamicMessage) -> Result<Vec<u8>, Status> {
+pub(crate) fn frame(message: &DynamicMessage) -> Result<Frame, Status> {
     let bytes = message.encode_to_vec();
     let length = u32::try_from(bytes.len()).map_err(|_| Status::out_of_range("the message is too large"))?;
     Ok([&[0][..], &length.to_be_bytes(), &bytes].concat())

@@ -1,7 +1,7 @@
 //! Checks an HTTP request's headers, and turns its body into messages.
 
 use crate::JSON;
-use crate::call::{Requests, broken_request};
+use crate::call::{Frame, Requests, broken_request, frame};
 use crate::error::Error;
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
@@ -13,7 +13,6 @@ use dray_proto::convert::ValidationError;
 use dray_proto::status::Reason;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use http_body_util::BodyExt;
-use prost_reflect::DynamicMessage;
 use std::pin::pin;
 use std::time::Duration;
 use tonic::Status;
@@ -45,26 +44,26 @@ pub(crate) async fn read(
     path: Captures,
     head: &Parts,
     body: Body,
-) -> Result<(DynamicMessage, Requests), Error> {
+) -> Result<(Frame, Requests), Error> {
     let (query, content_type) = (head.uri.query().unwrap_or_default(), content_type(&head.headers)?);
     // A command without input may be given as JSON.
     let has_fields = route.call.is_server_streaming() && content_type == JSON;
     if matches!(route.input, Input::Upload(_)) && !has_fields {
         let rest = chunks(body, head.version).map_ok(|bytes| route.chunk(bytes));
-        return Ok((route.request(&path, query, "")?, rest.boxed()));
+        return Ok((frame(&route.request(&path, query, "")?)?, rest.boxed()));
     }
     let text = read_text(body, head.version, &content_type).await?;
-    let first = if text.is_empty() {
-        route.request(&path, query, "")
-    } else {
-        // Parsing megabytes would stall the other tasks of this thread.
-        let query = query.to_owned();
-        let parse = move || {
-            check_json(route, &content_type, &text).and_then(|()| route.request(&path, &query, &text))
-        };
-        tokio::task::spawn_blocking(parse).await.map_err(Error::internal)?
-    };
-    Ok((first?, stream::empty().boxed()))
+    if text.is_empty() {
+        return Ok((frame(&route.request(&path, query, "")?)?, stream::empty().boxed()));
+    }
+
+    // Parsing and encoding megabytes would stall the other tasks of this thread.
+    let query = query.to_owned();
+    let transcoding = tokio::task::spawn_blocking(move || {
+        check_json(route, &content_type, &text)?;
+        Ok::<_, Error>(frame(&route.request(&path, &query, &text)?)?)
+    });
+    Ok((transcoding.await.map_err(Error::internal)??, stream::empty().boxed()))
 }
 
 /// Returns the body's media type without parameters, after refusing a body that would have to be unwrapped.

@@ -4,7 +4,7 @@
 //! message is any other message as JSON. An empty text message ends the client's stream, while closing the socket
 //! cancels the call. The server closes with code 1000, or sends `{"error":...}` and closes with 1011.
 
-use crate::call::{Call, Responses, broken_request};
+use crate::call::{Call, Frame, Responses, broken_request};
 use crate::error::Error;
 use crate::response::json;
 use axum::extract::FromRequestParts;
@@ -29,7 +29,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 type Sender = mpsc::Sender<Option<DynamicMessage>>;
 
 /// Starts the call before the upgrade, so that a refusal gets its HTTP status.
-pub(crate) async fn serve(mut call: Call, first: DynamicMessage) -> Result<Response, Error> {
+pub(crate) async fn serve(mut call: Call, first: Frame) -> Result<Response, Error> {
     let upgrade = WebSocketUpgrade::from_request_parts(&mut call.head, &()).await.map_err(|rejection| {
         let message = format!("this route needs a WebSocket over HTTP/1.1: {rejection}");
         Error::http(StatusCode::UPGRADE_REQUIRED, message).with_header(header::UPGRADE, "websocket")

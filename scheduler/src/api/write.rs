@@ -9,7 +9,7 @@ use super::Api;
 use super::access::objects_of;
 use super::error::{invalid, refusal_status};
 use crate::raft::error::ProposeError;
-use crate::share::{WRITE_COST, cost_of_bytes};
+use crate::share::{MIB_COST, WRITE_COST, cost_of_bytes};
 
 /// Maximum size of a request ID, which every scheduler remembers.
 const REQUEST_ID_BYTES_MAX: usize = 128;
@@ -54,7 +54,7 @@ impl Api {
         }
         drop(rehearsed);
 
-        self.charge(WRITE_COST + cost_of_bytes(bytes)).await;
+        self.charge(WRITE_COST + cost_of_bytes(bytes, MIB_COST)).await;
         match self.cluster.propose(op, request_id, self.user()).await {
             Ok(reply) => Ok(Ok((self.stale_snapshot(), reply))),
             Err(ProposeError::Refused(refusal)) => Ok(Err(*refusal)),

@@ -13,7 +13,7 @@ use crate::caller::{Caller, Claim};
 use crate::cluster::Cluster;
 use crate::metrics;
 use crate::raft::error::ReadError;
-use crate::share::{CALL_COST, FILE_CALL_COST, Share, Shares, cost_of_bytes};
+use crate::share::{CALL_COST, FILE_CALL_COST, MIB_COST, REST_MIB_COST, Share, Shares, cost_of_bytes};
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -88,7 +88,7 @@ pub(super) async fn admit(
         is_without_admin: request.headers().contains_key(access::WITHOUT_ADMIN_HEADER),
     });
     let admitted = match gate.admit(claim, &origin).await {
-        Ok(caller) => gate.charge(caller, call, request.body_mut()).await,
+        Ok(caller) => gate.charge(caller, call, &mut request).await,
         Err(status) => Err(status),
     };
     match admitted {
@@ -137,7 +137,7 @@ impl Gate {
     }
 
     /// Counts a call against its user's share. A tenant's request is read first, because its size is charged.
-    async fn charge(&self, caller: Caller, call: &str, body: &mut Body) -> Result<Caller, Status> {
+    async fn charge(&self, caller: Caller, call: &str, request: &mut Request) -> Result<Caller, Status> {
         let is_tenant = caller.identity().spec.is_tenant();
         let mut share = self.shares.open(&caller.identity().name, is_tenant)?;
 
@@ -147,10 +147,13 @@ impl Gate {
             cost += FILE_CALL_COST;
         }
         if is_tenant && dray_api::route::has_single_request(call) {
-            let read = timeout(BODY_TIMEOUT, read_body(std::mem::take(body), &mut share)).await;
+            let body = std::mem::take(request.body_mut());
+            let read = timeout(BODY_TIMEOUT, read_body(body, &mut share)).await;
             let bytes = read.map_err(|_| Status::deadline_exceeded("the request has stalled"))??;
-            cost += cost_of_bytes(bytes.len() as u64);
-            *body = bytes.into();
+
+            let mib_cost = if scheduler_rest::is_grpc(request) { MIB_COST } else { REST_MIB_COST };
+            cost += cost_of_bytes(bytes.len() as u64, mib_cost);
+            *request.body_mut() = bytes.into();
         }
 
         share.turn(cost).await;
