@@ -344,11 +344,20 @@ impl State {
     /// may be about to own it.
     pub fn is_vacant(&self, task: &Task) -> bool {
         let Some(owner) = &task.node else { return true };
-        let ended = task.observed.phase == TaskPhase::Stopped;
-        let leased = self.epoch_grants().on_node_loss(&task.id).is_leased();
-        let expired =
-            self.node(owner).is_none_or(|node| node.has_expired(self.epoch_grants().lease_ms(&task.id)));
-        (ended || (leased && expired)) && !self.is_fenced(task)
+        let has_ended = task.observed.phase == TaskPhase::Stopped;
+        (has_ended || self.has_lease_expired(task, owner)) && !self.is_fenced(task)
+    }
+
+    fn has_lease_expired(&self, task: &Task, owner: &NodeName) -> bool {
+        let node = self.node(owner);
+        // The usual case, in which the task's grant needn't be looked up.
+        if node.is_some_and(Node::is_ready) {
+            return false;
+        }
+
+        let grants = self.epoch_grants();
+        grants.on_node_loss(&task.id).is_leased()
+            && node.is_none_or(|node| node.has_expired(grants.lease_ms(&task.id)))
     }
 
     /// Whether a task has reported that it is ready, and its node is still reachable.
@@ -363,8 +372,8 @@ impl State {
 
     /// Whether a task has exited permanently at its workload's current revision.
     pub fn is_done(&self, task: &Task) -> bool {
-        let current = self.workload(&task.id.workload).is_some_and(|w| w.revision == task.revision);
-        current && self.has_exited(task)
+        self.has_exited(task)
+            && self.workload(&task.id.workload).is_some_and(|workload| workload.revision == task.revision)
     }
 
     /// Whether a task belongs to a daemon workload and is therefore pinned to its node.

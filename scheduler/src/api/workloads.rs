@@ -12,7 +12,7 @@ use dray_model::image::PullPolicy;
 use dray_model::job::JobRun;
 use dray_model::spec::Labels;
 use dray_model::update::{Revision, RevisionOrigin, TaskFailure};
-use dray_model::{Task, TaskPhase, Workload};
+use dray_model::{TaskPhase, Workload};
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use imbl::OrdMap;
@@ -165,17 +165,15 @@ impl Kind for wire::Workload {
 }
 
 fn render_status(View { state, now_ms, .. }: &View<'_>, workload: &Workload) -> wire::WorkloadStatus {
-    let count = |counts: &dyn Fn(&Task) -> bool| {
-        u32::try_from(state.tasks_of(&workload.name).filter(|task| counts(task)).count()).unwrap_or(u32::MAX)
-    };
+    let counts = TaskCounts::of(state, workload);
     wire::WorkloadStatus {
         conditions: render_conditions(conditions::of_workload(state, workload, *now_ms)),
         revision: workload.revision,
         wanted: workload.wanted(),
-        running: count(&|task| task.observed.phase == TaskPhase::Running),
-        ready: count(&|task| state.is_task_ready(task)),
-        updated: count(&|task| state.is_task_ready(task) && task.revision == workload.revision),
-        succeeded: count(&|task| state.is_done(task) && conditions::has_succeeded(task)),
+        running: counts.running,
+        ready: counts.ready,
+        updated: counts.updated,
+        succeeded: counts.succeeded,
         service_ip: text(workload.service_ip.as_ref()),
         deleting: workload.deleting,
         rollout: workload
@@ -184,6 +182,28 @@ fn render_status(View { state, now_ms, .. }: &View<'_>, workload: &Workload) -> 
         revisions: workload.revisions.iter().map(render_revision).collect(),
         runs: workload.runs.iter().map(render_run).collect(),
         next_run_at: from_ms(conditions::next_run_ms(workload).unwrap_or_default()),
+    }
+}
+
+#[derive(Default)]
+struct TaskCounts {
+    running: u32,
+    ready: u32,
+    updated: u32,
+    succeeded: u32,
+}
+
+impl TaskCounts {
+    fn of(state: &State, workload: &Workload) -> TaskCounts {
+        let mut counts = TaskCounts::default();
+        for task in state.tasks_of(&workload.name) {
+            let is_ready = state.is_task_ready(task);
+            counts.running += u32::from(task.observed.phase == TaskPhase::Running);
+            counts.ready += u32::from(is_ready);
+            counts.updated += u32::from(is_ready && task.revision == workload.revision);
+            counts.succeeded += u32::from(state.is_done(task) && conditions::has_succeeded(task));
+        }
+        counts
     }
 }
 

@@ -9,6 +9,7 @@ use crate::place::replacing::replacement;
 use crate::place::{ClusterSnapshot, waiting};
 use crate::state::State;
 use dray_model::schedule::Schedule;
+use dray_model::spec::WorkloadKind;
 use dray_model::update::{RevisionOrigin, TaskFailure};
 use dray_model::{Condition, Task, Workload};
 use std::time::{Duration, UNIX_EPOCH};
@@ -22,8 +23,10 @@ const MIN_READY_LIMIT: Duration = Duration::from_secs(5);
 /// Returns a workload's conditions: `Ready`, `Progressing` and `RolledBack`. `Ready` can change just because
 /// time passes, without a write to the state.
 pub fn of_workload(state: &State, workload: &Workload, now_ms: u64) -> Vec<Condition> {
-    let tasks = state.desired_tasks_of(workload).collect();
-    let view = WorkloadView { state, workload, tasks, now_ms };
+    let tasks: Vec<&Task> = state.desired_tasks_of(workload).collect();
+    let (ready_tasks, unready_tasks) = tasks.iter().partition(|task| task::is_ready(state, task));
+
+    let view = WorkloadView { state, workload, tasks, ready_tasks, unready_tasks, now_ms };
     vec![view.ready(), progressing(workload), rolled_back(workload)]
 }
 
@@ -33,6 +36,9 @@ struct WorkloadView<'a> {
     workload: &'a Workload,
     /// The existing tasks that the workload wants to keep.
     tasks: Vec<&'a Task>,
+    /// The same tasks by readiness, which takes a lookup of each one's node.
+    ready_tasks: Vec<&'a Task>,
+    unready_tasks: Vec<&'a Task>,
     now_ms: u64,
 }
 
@@ -69,14 +75,12 @@ impl<'a> WorkloadView<'a> {
     /// Counts the tasks that nobody need wait for: those that have succeeded, and those of a working daemon
     /// whose nodes are lost or full.
     fn excused_count(&self) -> usize {
-        let is_working = self.ready_count() > 0;
+        let is_working_daemon = self.workload.spec.kind == WorkloadKind::Daemon && self.ready_count() > 0;
         let lacks_node = |task: &Task| {
             self.is_on_lost_node(task)
                 || (self.state.is_waiting(task) && waiting::pending_reason(self.state, task).is_some())
         };
-        let is_excused = |task: &&&Task| {
-            self.has_completed(task) || (is_working && self.state.is_daemon_task(task) && lacks_node(task))
-        };
+        let is_excused = |task: &&&Task| self.has_completed(task) || (is_working_daemon && lacks_node(task));
 
         self.tasks.iter().filter(is_excused).count()
     }
@@ -130,8 +134,7 @@ impl<'a> WorkloadView<'a> {
     /// pending task is explained, because an explanation may examine every node.
     fn blocker(&self) -> String {
         let is_finished = |task: &Task| self.state.has_exited(task) && has_succeeded(task);
-        let unready =
-            self.tasks.iter().copied().filter(|task| !task::is_ready(self.state, task) && !is_finished(task));
+        let unready = self.unready_tasks.iter().copied().filter(|task| !is_finished(task));
         let (pending, placed): (Vec<&Task>, Vec<&Task>) =
             unready.partition(|task| self.state.is_waiting(task));
         let explain = |task: &&Task| {
@@ -148,7 +151,8 @@ impl<'a> WorkloadView<'a> {
 
     /// Counts the ready tasks at the current revision, up to the desired number.
     fn ready_count(&self) -> usize {
-        self.updated_tasks().filter(|task| task::is_ready(self.state, task)).count().min(self.wanted())
+        let updated = self.ready_tasks.iter().filter(|task| task.revision == self.workload.revision);
+        updated.count().min(self.wanted())
     }
 
     /// Returns the tasks at the current revision. Those of earlier revisions will be replaced.
