@@ -1,8 +1,8 @@
 //! Rejects containers that could never start, before the workload is written to the Raft log. Only a node
 //! that has the container image can check this.
 //!
-//! The check is best effort. If no node responds, the workload is accepted, and its tasks report why they
-//! don't start.
+//! The check is best effort. If no node responds, the workload is accepted with a warning, and its tasks
+//! report why they don't start.
 
 use super::Api;
 use super::error::check_violations;
@@ -49,7 +49,8 @@ impl Api {
         let responses = checks.into_iter().map(|check| async {
             let check = check?;
             self.charge(AGENT_CALL_COST).await;
-            timeout(CHECK_TIMEOUT, self.query_holders(check)).await.ok()?
+            let response = timeout(CHECK_TIMEOUT, self.query_holders(check)).await;
+            Some(response.ok().flatten().unwrap_or_else(unchecked))
         });
         let (mut violations, mut warnings) = (Vec::new(), Vec::new());
         for (i, response) in join_all(responses).await.into_iter().enumerate() {
@@ -86,8 +87,13 @@ impl Api {
     }
 }
 
+fn unchecked() -> CheckContainerResponse {
+    let warning = "no node with the image has responded, so it wasn't checked that the container can start";
+    CheckContainerResponse { warnings: vec![warning.into()], ..CheckContainerResponse::default() }
+}
+
 /// Prepares the request that asks a node whether a container can start. Returns `None` if the container is
-/// unchanged or the cluster lacks its image.
+/// unchanged or no ready node has its image.
 fn prepare_check(state: &State, name: &WorkloadName, container: &Container) -> Option<ContainerCheck> {
     let is_known =
         state.workload(name).is_some_and(|workload| workload.spec.template.containers.contains(container));
@@ -95,7 +101,12 @@ fn prepare_check(state: &State, name: &WorkloadName, container: &Container) -> O
     let holders = image.holders.iter().filter_map(|holder| state.node(holder));
     // Skip hollow nodes: they report no kernel, and nothing listens at their address.
     let able = holders.filter(|node| node.is_ready() && !node.info.capabilities.kernel.is_empty());
-    let holders = able.take(CHECK_NODES_MAX).map(|node| (node.name.clone(), node.info.peer_address));
+    let holders: Vec<_> =
+        able.take(CHECK_NODES_MAX).map(|node| (node.name.clone(), node.info.peer_address)).collect();
+    if holders.is_empty() {
+        return None;
+    }
+
     let request = CheckContainerRequest { container: to_json(container), digest: image.digest.clone() };
-    Some(ContainerCheck { request, holders: holders.collect() })
+    Some(ContainerCheck { request, holders })
 }

@@ -236,3 +236,40 @@ async fn small_requests_with_huge_effects_are_refused() {
     }
     assert!(workload_names(admin).await.is_empty());
 }
+
+/// Concurrent writes and reads share their batches to the leader.
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_clients_read_their_writes_from_other_schedulers() {
+    let lab = &TestCluster::start();
+    lab.leader().await;
+
+    let clients = (0..24).map(|number| async move {
+        let name = format!("client{number}");
+        let mut writer = WorkloadServiceClient::new(lab.admin(number % 3 + 1));
+        let reader = lab.admin((number + 1) % 3 + 1);
+
+        for version in 0..10 {
+            let value = version.to_string();
+            let applied = writer.apply_workload(labeled(&name, "version", &value)).await.unwrap();
+            let change = if version == 0 { wire::Change::Created } else { wire::Change::Updated };
+            assert_eq!(applied.get_ref().change(), change);
+
+            let read = get::<wire::Workload>(reader.clone(), &name).await.unwrap();
+            assert_eq!(read.metadata.unwrap().labels["version"], value);
+        }
+    });
+    futures::future::join_all(clients).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn container_that_no_node_checks_gets_a_warning() {
+    let lab = TestCluster::start();
+    // Nothing listens at this node's address.
+    let mut hello = crate::agent::hello("node-1");
+    hello.capabilities.get_or_insert_default().kernel = "6.1".into();
+    let _agent = FakeAgent::attach_with(&lab, hello).await;
+
+    let mut client = WorkloadServiceClient::new(lab.admin(lab.leader().await));
+    let warnings = client.apply_workload(workload("web", 0)).await.unwrap().into_inner().warnings;
+    assert!(warnings.iter().any(|warning| warning.contains("wasn't checked")), "{warnings:?}");
+}
