@@ -42,6 +42,18 @@ pub(super) fn admit(state: &mut State, op: &Op, apply: fn(&mut State, &Op) -> Op
     Ok(reply)
 }
 
+/// Checks the result of an automatic rollback. A tenant can make a revision fail, so the policy binds it wherever a
+/// tenant may change workloads.
+pub(super) fn check_rollback(before: &State, after: &State, name: &WorkloadName) -> Result<(), Refusal> {
+    let namespace = name.namespace();
+    if before.has_tenant_operator(namespace) {
+        let old = &before.require_workload(name)?.spec;
+        policy::check_workload(policy_of(before, namespace), Some(old), after.require_workload(name)?)?;
+    }
+
+    quota::check(before, after, namespace)
+}
+
 /// Whether an operation only carries out what was admitted before, or follows a change of the nodes. Such an operation
 /// can add tasks of daemons and copies of volumes, which no full namespace may prevent.
 fn is_exempt(op: &Op) -> bool {
@@ -153,8 +165,12 @@ fn secret_bytes(state: &State, spec: &WorkloadSpec) -> usize {
 
 /// Returns a namespace's policy, if that binds the author of the current command.
 fn binding_policy<'a>(state: &'a State, namespace: &str) -> Option<&'a NamespacePolicy> {
+    state.is_tenant_acting().then(|| policy_of(state, namespace))
+}
+
+fn policy_of<'a>(state: &'a State, namespace: &str) -> &'a NamespacePolicy {
     static RESTRICTED: NamespacePolicy = NamespacePolicy::RESTRICTED;
-    state.is_tenant_acting().then(|| state.namespace_spec(namespace).map_or(&RESTRICTED, |spec| &spec.policy))
+    state.namespace_spec(namespace).map_or(&RESTRICTED, |spec| &spec.policy)
 }
 
 /// Attributes the refusals of workloads to the steps of `op` that apply them.

@@ -1,11 +1,11 @@
 //! Rolling updates: starting, completing, failing, pausing and rolling back revisions.
 
+use super::admission::check_rollback;
 use super::daemons::reassign_slots_of;
 use super::network::unpublish_taken_ports;
 use super::stale;
 use super::workloads::{check_feasible, editable, unchanged, updated};
 use crate::outcome::{OpResult, Reply};
-use crate::quota;
 use crate::refusal::Refusal;
 use crate::state::State;
 use dray_model::ids::WorkloadName;
@@ -124,11 +124,10 @@ pub(super) fn fail(state: &mut State, name: &WorkloadName, revision: u64, failur
         return Ok(stop_update(state, workload, what));
     };
 
-    // A user can make a revision fail, and may have spent the quota that the previous one needs.
     let mut draft = state.clone();
     draft.warn(name, "RolledBack", format!("{what}; rolling back to revision {to}"));
     roll_back(&mut draft, &workload, (to, template), RevisionOrigin::Rollback { to });
-    if let Err(refusal) = quota::check(state, &draft, name.namespace()) {
+    if let Err(refusal) = check_rollback(state, &draft, name) {
         return Ok(stop_update(state, workload, format!("{what}; can't roll back: {refusal}")));
     }
 
@@ -177,7 +176,7 @@ fn roll_back(state: &mut State, old: &Workload, (to, pinned): (u64, Arc<Template
             container.image.clone_from(known.secondary_images.get(&container.name).unwrap_or(&known.image));
         }
     }
-    // An automatic rollback can't be refused.
+    // Another workload must not be able to block an automatic rollback.
     if let RevisionOrigin::Rollback { .. } = origin {
         unpublish_taken_ports(state, &old.name, &mut template);
     }

@@ -4,7 +4,7 @@ use super::{Claim, State};
 use crate::outcome::Change;
 use dray_model::namespace::{self, NamespaceSpec};
 use dray_model::object::ip_pool::IpPoolSpec;
-use dray_model::object::user::{FIRST_ADMIN, ROOT, UserSpec};
+use dray_model::object::user::{FIRST_ADMIN, ROOT, Role, UserSpec};
 use dray_model::object::{ObjectDefinition, ObjectSpec, StoredObject, key};
 use dray_model::peer::Peer;
 use dray_model::policy::NamespacePolicy;
@@ -57,6 +57,12 @@ impl State {
         let Some(name) = self.user().filter(|name| *name != ROOT) else { return false };
         let user = self.user_named(name).and_then(|user| user.definition.spec.as_user());
         user.is_none_or(UserSpec::is_tenant)
+    }
+
+    /// Whether a tenant may change the workloads of a namespace.
+    pub(crate) fn has_tenant_operator(&self, namespace: &str) -> bool {
+        let mut users = self.objects().values().filter_map(|object| object.definition.spec.as_user());
+        users.any(|user| user.is_tenant() && user.grants(Role::Operator, Some(namespace)))
     }
 
     pub fn user_named(&self, name: &str) -> Option<&StoredObject> {

@@ -1,8 +1,11 @@
 use dray_model::namespace::{NamespaceSpec, Quota};
+use dray_model::object::user::UserSpec;
 use dray_model::object::{ObjectDefinition, ObjectSpec};
 use dray_model::policy::NamespacePolicy;
 use dray_model::resources::Quantities;
 use dray_model::spec::{Labels, WorkloadSpec};
+use dray_model::update::{Rollout, TaskFailure};
+use dray_model::{Workload, WorkloadName};
 use serde_json::{Value, json};
 
 use crate::codec::encode_state;
@@ -137,6 +140,38 @@ fn undo_does_not_take_a_port_back() {
 
     let undo = Op::UndoWorkload { name: "z.team".parse().unwrap(), to: None };
     assert_refused(&mut state, undo, "already published by workload shop");
+}
+
+#[test]
+fn failed_update_gives_a_tenant_no_privilege_back() {
+    for (role, rolls_back) in [("operator:team", false), ("viewer:team", true)] {
+        let mut state = with_team(NamespaceSpec::default());
+        let spec =
+            ObjectSpec::User(UserSpec { roles: [role.parse().unwrap()].into(), allow_certificate: false });
+        let user = ObjectDefinition { name: "tenant".into(), labels: Labels::new(), spec };
+        let without_port = apply("z.team", &json!({"container.image": "app:2"}));
+        for op in [Op::PutObject(Box::new(user)), publishing("z.team", [8080]), without_port] {
+            run(&mut state, ADMIN, op).unwrap();
+        }
+
+        let name: WorkloadName = "z.team".parse().unwrap();
+        let rollout = Some(Rollout { from: Some(1), since_ms: 0, paused: false, surge: 0 });
+        state.put_workload(Workload { rollout, ..state.workload(&name).unwrap().clone() });
+        let failure = TaskFailure {
+            task: "z-0.team".parse().unwrap(),
+            reason: "crashed".into(),
+            last_logs: String::new(),
+        };
+        run(
+            &mut state,
+            ADMIN,
+            Op::FailUpdate { workload: name.clone(), revision: 2, failure: failure.into() },
+        )
+        .unwrap();
+
+        let ports = state.workload(&name).unwrap().spec.template.ports().count();
+        assert_eq!(ports == 1, rolls_back, "{role}");
+    }
 }
 
 #[test]
