@@ -4,7 +4,7 @@ use dray_model::Migration;
 use dray_model::ids::MigrationId;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Number of finished migrations retained.
 pub const FINISHED_MIGRATIONS_KEPT: usize = 200;
@@ -133,10 +133,24 @@ impl Migrations {
         if self.finished.len() <= FINISHED_MIGRATIONS_KEPT {
             return None;
         }
-        let forgotten = self.finished.pop_front()?;
+
+        let namespace = |id| self.records.get(id).map(|migration: &Migration| migration.task.namespace());
+        let namespaces: Vec<_> = self.finished.iter().map(namespace).collect();
+        let forgotten = self.finished.remove(first_of_most_frequent(&namespaces)?)?;
         self.records.remove(&forgotten);
         Some(forgotten)
     }
+}
+
+/// Chooses the record to evict, so that a busy namespace doesn't push out the records of the others.
+fn first_of_most_frequent<T: Ord>(owners: &[T]) -> Option<usize> {
+    let mut counts: BTreeMap<&T, usize> = BTreeMap::new();
+    for owner in owners {
+        *counts.entry(owner).or_default() += 1;
+    }
+
+    let most = counts.values().max()?;
+    owners.iter().position(|owner| counts[owner] == *most)
 }
 
 impl super::State {
@@ -146,5 +160,16 @@ impl super::State {
 
     pub(crate) fn count_migration(&mut self, migration: &Migration, result: MigrationResult) {
         self.tables.migrations.totals.record(migration, result);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn busiest_namespace_loses_its_oldest_record() {
+        assert_eq!(first_of_most_frequent(&["quiet", "busy", "other", "busy"]), Some(1));
+        assert_eq!(first_of_most_frequent(&["old", "new"]), Some(0));
     }
 }
