@@ -47,6 +47,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use timeouts::{enforce_timeout, mix};
 
+/// The size from which the log is compacted at once, unless a snapshot is larger. The log is also kept in memory.
+const LOG_BYTES_MAX: usize = 16 << 20;
+
 /// One member of the schedulers' Raft group, with its copy of the replicated state.
 pub struct Replica {
     raw: RawNode<MemoryLog>,
@@ -74,6 +77,8 @@ pub struct Replica {
     /// Raft ticks since the oldest log entry that was applied after the schedulers last compared their state
     /// hashes, or `None` if there is no such entry.
     uncompared_ticks: Option<usize>,
+    /// The size of the entries that were applied since a Raft snapshot was last due.
+    uncompacted_bytes: usize,
     /// Raft log positions that other voters reported but this voter's log doesn't contain, which means that
     /// the logs have forked. By voter id.
     disputed: BTreeMap<u64, LogPosition>,
@@ -122,6 +127,7 @@ impl Replica {
             drafting: false,
             compacted: None,
             uncompared_ticks: None,
+            uncompacted_bytes: 0,
             disputed: BTreeMap::new(),
             conf_changes: Vec::new(),
             fatal: None,
@@ -429,11 +435,23 @@ impl Replica {
             effects.applied.push(AppliedEntry { index, clock_ms: self.state.clock_ms(), changes, affected });
             self.respond(entry, outcome.result, effects);
         }
+
+        self.count_log_bytes(entry);
         if wants_snapshot && !self.drafting {
             self.drafting = true;
+            self.uncompacted_bytes = 0;
             effects.draft = Some(self.draft());
         }
         Ok(())
+    }
+
+    /// Once the log is too large, brings the next comparison forward, which takes a snapshot on all schedulers.
+    fn count_log_bytes(&mut self, entry: &Entry) {
+        self.uncompacted_bytes += entry.data.len();
+        if self.uncompacted_bytes > LOG_BYTES_MAX.max(self.raw.store().snapshot_bytes()) {
+            self.uncompacted_bytes = 0;
+            self.uncompared_ticks = Some(self.config.compare_ticks);
+        }
     }
 
     /// Responds to the proposal that this scheduler made at this Raft log entry's index, if there is one.

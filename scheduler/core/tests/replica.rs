@@ -298,6 +298,23 @@ fn lagging_follower_gets_snapshot() {
 }
 
 #[test]
+fn few_large_entries_are_compacted() {
+    let mut trio = TestCluster::with(|id| ReplicaConfig { snapshot_every: 1000, ..config(id) });
+    let leader = trio.leader();
+    for _ in 0..3 {
+        let op =
+            Op::RecordEvent { object: "node/a".into(), reason: "Large".into(), message: "x".repeat(6 << 20) };
+        trio.at(leader).propose(&Command::new(1, op)).unwrap();
+        trio.settle().unwrap();
+    }
+
+    trio.tick(5);
+    for disk in trio.disks.values() {
+        assert!(disk.entries.values().map(Vec::len).sum::<usize>() < 8 << 20);
+    }
+}
+
+#[test]
 fn state_survives_full_restart() {
     let mut trio = TestCluster::new();
     let leader = trio.leader();
