@@ -155,6 +155,24 @@ fn floating_ports(rules: &FirewallRules) -> String {
     set("floating_ports", "ipv4_addr . inet_proto . inet_service", ports)
 }
 
+/// Renders a chain for each distinct set of admitted clients, and the map from closed tasks to their chains. So the
+/// tasks of an isolated namespace share one list of its addresses.
+fn admitted(clients_by_task: &BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>) -> String {
+    let mut tasks_by_clients: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (task, clients) in clients_by_task.iter().filter(|(_, clients)| !clients.is_empty()) {
+        tasks_by_clients.entry(clients).or_default().push(task);
+    }
+
+    let mut chains = String::new();
+    let mut jumps = Vec::new();
+    for (number, (clients, tasks)) in tasks_by_clients.into_iter().enumerate() {
+        chains += &format!("    chain admit_{number} {{ ip saddr {{ {} }} accept; }}\n", list(clients));
+        jumps.extend(tasks.into_iter().map(|task| format!("{task} : jump admit_{number}")));
+    }
+
+    format!("{chains}    map admitted {{ type ipv4_addr : verdict;{} }}\n", elements(jumps))
+}
+
 /// Renders the nftables `bridge` table, which filters Ethernet frames between bridge ports.
 fn bridge(node: &Node<'_>, rules: &FirewallRules) -> String {
     let own = Mac::of(node.spec.overlay.addr());
@@ -177,11 +195,7 @@ fn bridge(node: &Node<'_>, rules: &FirewallRules) -> String {
         rules.instances.iter().filter(|(_, address)| rules.ingress_restricted.contains_key(address));
     let closed_links = closed_links.map(|(instance, _)| format!("\"{}\"", host_end_name(instance)));
     let closed_links = set("closed_links", "ifname", closed_links);
-    let pairs = rules
-        .ingress_restricted
-        .iter()
-        .flat_map(|(to, from)| from.iter().map(move |from| format!("{to} . {from}")));
-    let admitted = set("admitted", "ipv4_addr . ipv4_addr", pairs);
+    let admitted = admitted(&rules.ingress_restricted);
     format!(
         r#"
 table bridge dray {{
@@ -200,7 +214,7 @@ table bridge dray {{
     chain arriving {{
         type filter hook prerouting priority -200; policy accept;
         ip daddr != @closed accept
-        ip daddr . ip saddr @admitted accept
+        ip daddr vmap @admitted
 {FRAGMENT_RULES}        ip daddr . meta l4proto . th dport @floating_ports accept
         tcp flags & (syn | ack) == syn ether daddr set {own} meta pkttype set host accept
         udp dport < 32768 ether daddr set {own} meta pkttype set host accept
@@ -219,7 +233,7 @@ table bridge dray {{
         ether saddr {own} accept
         ether type ip ether saddr . ip saddr != @senders drop
         ip daddr != @closed accept
-        ip daddr . ip saddr @admitted accept
+        ip daddr vmap @admitted
 {FRAGMENT_RULES}        ip daddr . meta l4proto . th dport @floating_ports accept
         tcp flags & (syn | ack) == syn drop
         udp dport < 32768 drop
@@ -452,10 +466,18 @@ table ip dray {{
 }
 
 /// Renders a named nftables set.
-fn set(name: &str, kind: &str, elements: impl IntoIterator<Item = impl Display>) -> String {
-    let list = elements.into_iter().map(|element| element.to_string()).collect::<Vec<_>>().join(", ");
-    let elements = if list.is_empty() { list } else { format!(" elements = {{ {list} }};") };
-    format!("    set {name} {{ type {kind};{elements} }}\n")
+fn set(name: &str, kind: &str, members: impl IntoIterator<Item = impl Display>) -> String {
+    format!("    set {name} {{ type {kind};{} }}\n", elements(members))
+}
+
+/// Renders the contents of a set or a map. nftables refuses an empty list.
+fn elements(members: impl IntoIterator<Item = impl Display>) -> String {
+    let list = list(members);
+    if list.is_empty() { list } else { format!(" elements = {{ {list} }};") }
+}
+
+fn list(members: impl IntoIterator<Item = impl Display>) -> String {
+    members.into_iter().map(|member| member.to_string()).collect::<Vec<_>>().join(", ")
 }
 
 /// Renders the DNAT rule that forwards a published port to its tasks.
@@ -480,4 +502,18 @@ fn dnat_rule((transport, port): (Transport, u16), published: &PublishedPort) -> 
         }
     };
     format!("        {transport} dport {port} dnat to {choice}\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tasks_with_the_same_clients_share_their_list() {
+        let clients: BTreeSet<Ipv4Addr> = (0..500).map(Ipv4Addr::from).collect();
+        let rendered = admitted(&(1000..1250).map(|task| (task.into(), clients.clone())).collect());
+
+        assert_eq!(rendered.matches("0.0.0.7,").count(), 1);
+        assert_eq!(rendered.matches("jump admit_0").count(), 250);
+    }
 }
