@@ -65,6 +65,9 @@ pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
         None => admission::admit(state, &command.op, apply_op),
     };
     state.set_user(None);
+    // A report, a lost node, an expired lease and a failover can each make a task vacant.
+    report::cancel_work_of_vacant_tasks(state);
+
     let changes = state.take_changes();
     let affected = state.take_affected();
     Outcome { result, changes, affected }

@@ -350,15 +350,33 @@ fn finish(state: &mut State, id: MigrationId) {
     }
 }
 
-/// Stops waiting for the target nodes of a task's committed migrations, because the task gets a new owner. A
+/// Stops waiting for the target nodes of a task's committed migrations, because the task gets a new owner or has none. A
 /// source node that was waiting for the target's report then continues to clean up.
 pub(super) fn cancel_target_work(state: &mut State, task: &TaskId) {
     finish_where(state, |state, migration| migration.task == *task && state.is_cleaned(migration.id));
-    let waits = |m: &&Migration| m.phase == MigrationPhase::Committed || m.is_postcopy_pending();
-    let open = state.migrations().values().filter(|m| m.task == *task);
-    for migration in open.filter(waits).cloned().collect::<Vec<_>>() {
+    let open = state.migrations().values().filter(|m| m.task == *task && waits_for_target(m));
+    for migration in open.cloned().collect::<Vec<_>>() {
         finish_target(state, &migration, MigrationPhase::Filled);
     }
+}
+
+/// Stops waiting for the targets that no longer run their task. The source can't take the task back before it has
+/// cleaned up, and it may be the only node that can: it often has the volumes' replica.
+pub(super) fn cancel_work_of_vacant_tasks(state: &mut State) {
+    let waiting = state.migrations().values().filter(|migration| waits_for_target(migration));
+    let vacant: Vec<TaskId> = waiting
+        .filter_map(|migration| state.task(&migration.task))
+        .filter(|task| state.is_vacant(task))
+        .map(|task| task.id.clone())
+        .collect();
+
+    for task in vacant {
+        cancel_target_work(state, &task);
+    }
+}
+
+fn waits_for_target(migration: &Migration) -> bool {
+    migration.phase == MigrationPhase::Committed || migration.is_postcopy_pending()
 }
 
 /// Finishes the committed migrations of a task that is being removed. Nodes delete any leftovers because

@@ -84,6 +84,7 @@ scripts!(
     draining,
     drain_order,
     drain_deadline,
+    lost_target,
     maintenance,
     maintenance_shutdown,
     shutdown,
