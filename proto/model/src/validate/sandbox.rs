@@ -90,7 +90,8 @@ fn check_tmpfs(found: &mut Violations<'_>, container: &Container) {
     let volumes = container.volumes.iter().map(|volume| &volume.mount_path);
     let mut taken: Vec<_> = volumes.chain(container.host_paths.iter().map(|host| &host.mount_path)).collect();
     for (i, tmpfs) in container.tmpfs.iter().enumerate().take(TMPFS_MAX) {
-        let (found, dir) = (&mut found.within(format_args!("tmpfs[{i}]")), &tmpfs.mount_path);
+        let found = &mut found.within(format_args!("tmpfs[{i}]"));
+        let dir = &tmpfs.mount_path;
         if dir == "/dev/shm" {
             found.add("mountPath", "/dev/shm is mounted in every container: set its size with `shmSize`");
         } else if taken.contains(&dir) {
