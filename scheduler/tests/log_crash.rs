@@ -25,6 +25,10 @@ fn content(index: u64) -> Vec<u8> {
     bytes
 }
 
+fn entries_in(indexes: std::ops::Range<u64>) -> Vec<LogEntry> {
+    indexes.map(|index| LogEntry { index, bytes: content(index) }).collect()
+}
+
 fn first_index(held: &[Vec<u8>]) -> Option<u64> {
     held.first().map(|bytes| u64::from_le_bytes(bytes[..8].try_into().unwrap()))
 }
@@ -51,14 +55,15 @@ fn child() {
     let mut out = std::io::stdout();
     loop {
         let batch = 1 + next % 3;
-        let entries = (next..next + batch).map(|index| LogEntry { index, bytes: content(index) }).collect();
+        let entries = entries_in(next..next + batch);
         let hard_state = Some((next + batch - 1).to_le_bytes().to_vec());
         log.save(Persist { entries, hard_state, ..Persist::default() }).unwrap();
         writeln!(out, "durable {}", next + batch - 1).unwrap();
         next += batch;
         if next % COMPACTION_INTERVAL < batch {
-            let snapshot = Some((next - 1).to_le_bytes().to_vec().into());
-            log.save(Persist { snapshot, first_kept: Some(next - 5), ..Persist::default() }).unwrap();
+            let snapshot = Some((next - 6).to_le_bytes().to_vec().into());
+            log.save(Persist { snapshot, entries: entries_in(next - 5..next), ..Persist::default() })
+                .unwrap();
         }
     }
 }

@@ -72,8 +72,8 @@ pub struct Replica {
     expected: Option<(u64, u64)>,
     /// Whether a Raft snapshot is being serialized in the background.
     drafting: bool,
-    /// A serialized Raft snapshot that has yet to be handed to the caller for writing to disk.
-    compacted: Option<Persist>,
+    /// What the next [`Replica::ready`] returns besides Raft's own work: a snapshot to write.
+    pending: Effects,
     /// Raft ticks since the oldest log entry that was applied after the schedulers last compared their state
     /// hashes, or `None` if there is no such entry.
     uncompared_ticks: Option<usize>,
@@ -125,7 +125,7 @@ impl Replica {
             compare: false,
             expected: None,
             drafting: false,
-            compacted: None,
+            pending: Effects::default(),
             uncompared_ticks: None,
             uncompacted_bytes: 0,
             disputed: BTreeMap::new(),
@@ -166,8 +166,10 @@ impl Replica {
         {
             return Err(StartError::NotAdded);
         }
-        let persist = Persist { snapshot: Some(snapshot.into()), clear_entries: true, ..Persist::default() };
-        *self = Replica { compacted: Some(persist), tickets: self.tickets, ..replica };
+
+        let persist = Persist { snapshot: Some(snapshot.into()), ..Persist::default() };
+        let pending = Effects { persist, restored: true, ..Effects::default() };
+        *self = Replica { pending, tickets: self.tickets, ..replica };
         Ok(())
     }
 
@@ -354,13 +356,20 @@ impl Replica {
         if let Some(fatal) = self.fatal.take() {
             return Err(fatal);
         }
-        let persist = self.compacted.take().unwrap_or_default();
-        let mut effects = Effects { restored: persist.clear_entries, persist, ..Effects::default() };
+
+        let mut effects = std::mem::take(&mut self.pending);
         self.fail_if_deposed(&mut effects);
         if self.raw.has_ready() {
             self.process_ready(&mut effects)?;
         }
         self.serve_reads(&mut effects);
+
+        // A snapshot replaces the stored log, so the entries that follow it are written again.
+        if effects.persist.snapshot.is_some() {
+            let log = self.raw.store();
+            effects.persist.entries = log.after(log.snapshot_index()).map(log_entry).collect();
+        }
+
         let idle = effects.persist.is_empty()
             && effects.early.is_empty()
             && effects.messages.is_empty()
@@ -474,9 +483,7 @@ impl Replica {
         self.state = state;
         check_version(&self.config, self.state.cluster_version())?;
         effects.persist.snapshot = Some(snapshot.encode_to_vec().into());
-        effects.persist.clear_entries = true;
         effects.restored = true;
-        effects.persist.first_kept = None;
         self.raw.mut_store().restore(snapshot);
         Ok(())
     }
@@ -503,8 +510,7 @@ impl Replica {
             return Ok(());
         }
         self.raw.mut_store().compact(snapshot, self.config.entries_kept);
-        let first_kept = Some(self.raw.store().first());
-        self.compacted = Some(Persist { snapshot: Some(bytes), first_kept, ..Persist::default() });
+        self.pending.persist.snapshot = Some(bytes);
         self.digest = Some((index, fingerprint));
         self.compare = true;
         self.check_expected()

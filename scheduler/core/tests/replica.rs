@@ -23,11 +23,8 @@ impl Disk {
     fn persist(&mut self, effects: &Effects) {
         let persist = &effects.persist;
         self.snapshot = persist.snapshot.clone().or(self.snapshot.take());
-        if persist.clear_entries {
+        if persist.snapshot.is_some() {
             self.entries.clear();
-        }
-        if let Some(first) = persist.first_kept {
-            self.entries = self.entries.split_off(&first);
         }
         if let Some(first) = persist.entries.first() {
             self.entries.split_off(&first.index);

@@ -15,7 +15,6 @@ use super::snapshot_file::{self, StagedSnapshot};
 use super::wal::{OpenedWal, Wal, WalError, io_error, sync_directory_of};
 use prost::Message;
 use scheduler_core::replica::{LogEntry, Persist, Recovered};
-use std::collections::VecDeque;
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,20 +26,23 @@ const QUARANTINE_FILE: &str = "quarantine";
 pub struct RaftLog {
     directory: PathBuf,
     wal: Wal,
-    contents: LogContents,
+    /// The snapshot file's sequence number, or zero if there is no snapshot yet.
+    snapshot_number: u64,
+    /// The last hard state that was written, with which each new WAL starts.
+    hard_state: Option<Vec<u8>>,
     /// A Raft snapshot that was already written to a temporary file.
     staged: Option<StagedSnapshot>,
     /// Holds the lock on the data directory while the Raft log is open.
     _lock: File,
 }
 
-/// An in-memory copy of the Raft log's contents, used to rewrite the write-ahead log (WAL) during compaction.
+/// What the records of a write-ahead log (WAL) add up to.
 #[derive(Debug, Default)]
 struct LogContents {
     /// The Raft snapshot file's sequence number, or zero if there is no snapshot yet.
     snapshot: u64,
     hard_state: Option<Vec<u8>>,
-    entries: VecDeque<LogEntry>,
+    entries: Vec<LogEntry>,
 }
 
 /// An error opening or writing the Raft log. Always fatal, because data already acknowledged to peers may not
@@ -124,17 +126,26 @@ impl RaftLog {
         {
             return Err(LogError::Incomplete { path, snapshot });
         } else {
-            (Wal::create(&path, &encode(0, None, &[]))?, LogContents::default())
+            (Wal::create(&path, &encode(0, None, Vec::new()))?, LogContents::default())
         };
         let snapshot = (contents.snapshot > 0).then(|| snapshot_file::read(directory, contents.snapshot));
         let recovered = Recovered {
             snapshot: snapshot.transpose()?,
-            entries: contents.entries.iter().map(|entry| entry.bytes.clone()).collect(),
+            entries: contents.entries.into_iter().map(|entry| entry.bytes).collect(),
             hard_state: contents.hard_state.clone(),
         };
         // Remove other snapshots only after the referenced one was read successfully.
         snapshot_file::remove_others(directory, contents.snapshot)?;
-        Ok((RaftLog { directory: directory.into(), wal, contents, staged: None, _lock: lock }, recovered))
+
+        let log = RaftLog {
+            directory: directory.into(),
+            wal,
+            snapshot_number: contents.snapshot,
+            hard_state: contents.hard_state,
+            staged: None,
+            _lock: lock,
+        };
+        Ok((log, recovered))
     }
 
     /// Returns the scheduler's data directory, where temporary Raft snapshot files are also written.
@@ -154,41 +165,29 @@ impl RaftLog {
     /// # Errors
     /// After an error, the changes may or may not be on disk.
     pub fn save(&mut self, persist: Persist) -> Result<(), LogError> {
-        if persist.clear_entries {
-            self.contents.entries.clear();
-        }
-        if let Some(first) = persist.first_kept {
-            let older = self.contents.entries.iter().take_while(|entry| entry.index < first).count();
-            self.contents.entries.drain(..older);
-        }
-        let hard_state = persist.hard_state;
+        let Persist { snapshot, entries, hard_state } = persist;
         if hard_state.is_some() {
-            self.contents.hard_state.clone_from(&hard_state);
+            self.hard_state.clone_from(&hard_state);
         }
-        let rewrite = persist.clear_entries || persist.first_kept.is_some() || persist.snapshot.is_some();
-        if rewrite {
-            self.contents.extend(persist.entries);
-            self.rewrite(persist.snapshot)
-        } else {
-            self.wal.append(&encode(0, hard_state, &persist.entries))?;
-            self.contents.extend(persist.entries);
-            Ok(())
+
+        match snapshot {
+            Some(snapshot) => self.rewrite(&snapshot, entries),
+            None => Ok(self.wal.append(&encode(0, hard_state, entries))?),
         }
     }
 
-    fn rewrite(&mut self, snapshot: Option<Arc<Vec<u8>>>) -> Result<(), LogError> {
-        if let Some(snapshot) = snapshot {
-            self.contents.snapshot += 1;
-            let staged = match self.staged.take().filter(|staged| staged.is_of(&snapshot)) {
-                Some(staged) => staged,
-                None => StagedSnapshot::write(&self.directory, &snapshot)?,
-            };
-            staged.commit(&self.directory, self.contents.snapshot)?;
-        }
-        let kept = &mut self.contents;
-        let first = encode(kept.snapshot, kept.hard_state.clone(), kept.entries.make_contiguous());
+    fn rewrite(&mut self, snapshot: &Arc<Vec<u8>>, entries: Vec<LogEntry>) -> Result<(), LogError> {
+        let staged = match self.staged.take().filter(|staged| staged.is_of(snapshot)) {
+            Some(staged) => staged,
+            None => StagedSnapshot::write(&self.directory, snapshot)?,
+        };
+        self.snapshot_number += 1;
+        staged.commit(&self.directory, self.snapshot_number)?;
+
+        let first = encode(self.snapshot_number, self.hard_state.clone(), entries);
         self.wal = Wal::create(&self.directory.join("raft.log"), &first)?;
-        Ok(snapshot_file::remove_others(&self.directory, self.contents.snapshot)?)
+
+        Ok(snapshot_file::remove_others(&self.directory, self.snapshot_number)?)
     }
 }
 
@@ -214,9 +213,8 @@ pub fn quarantine(directory: &Path, reason: String) -> LogError {
     LogError::Quarantined { path, reason }
 }
 
-fn encode(snapshot: u64, hard_state: Option<Vec<u8>>, entries: &[LogEntry]) -> Vec<u8> {
-    let entries = entries.iter();
-    let entries = entries.map(|e| EntryRecord { index: e.index, bytes: e.bytes.clone() }).collect();
+fn encode(snapshot: u64, hard_state: Option<Vec<u8>>, entries: Vec<LogEntry>) -> Vec<u8> {
+    let entries = entries.into_iter().map(|LogEntry { index, bytes }| EntryRecord { index, bytes }).collect();
     let mut bytes = WalRecord { snapshot, hard_state, entries }.encode_to_vec();
     if bytes.is_empty() {
         // A WAL frame must not be empty, so encode field 1 explicitly with its default value.
@@ -269,10 +267,9 @@ fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<LogContents, LogError> {
 }
 
 /// Finds a gap before one of the last `added` entries.
-fn gap(entries: &VecDeque<LogEntry>, added: usize) -> Option<(u64, u64)> {
-    let tail = entries.range(entries.len().saturating_sub(added + 1)..);
-    let pairs = tail.clone().zip(tail.skip(1));
-    pairs.map(|(a, b)| (a.index, b.index)).find(|(before, after)| before + 1 != *after)
+fn gap(entries: &[LogEntry], added: usize) -> Option<(u64, u64)> {
+    let tail = &entries[entries.len().saturating_sub(added + 1)..];
+    tail.array_windows().map(|[a, b]| (a.index, b.index)).find(|(before, after)| before + 1 != *after)
 }
 
 #[cfg(test)]
@@ -324,7 +321,7 @@ mod tests {
         let (mut log, _) = RaftLog::open(directory.path()).unwrap();
         log.save(append(entries(2..=9, 1), Some(b"vote"))).unwrap();
         let snapshot = Some(b"state".to_vec().into());
-        log.save(Persist { snapshot, first_kept: Some(8), ..Persist::default() }).unwrap();
+        log.save(Persist { snapshot, entries: entries(8..=9, 1), ..Persist::default() }).unwrap();
         log.save(append(entries([10], 2), None)).unwrap();
         std::fs::write(directory.path().join("snapshot-7"), "left by a crash").unwrap();
         let (mut log, found) = reopened(log, directory.path());
@@ -332,7 +329,7 @@ mod tests {
         assert_eq!(found.entries, [vec![1; 50], vec![1; 50], vec![2; 50]]);
         assert_eq!(found.hard_state.as_deref(), Some(b"vote".as_slice()));
         assert!(!directory.path().join("snapshot-7").exists());
-        log.save(Persist { clear_entries: true, ..Persist::default() }).unwrap();
+        log.save(Persist { snapshot: Some(vec![1].into()), ..Persist::default() }).unwrap();
         assert!(reopened(log, directory.path()).1.entries.is_empty());
     }
 

@@ -36,13 +36,9 @@ pub struct Effects {
 /// in one transaction, in field order.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Persist {
-    /// Replaces the Raft snapshot on disk. For a snapshot that this scheduler took itself, these are the
-    /// bytes of [`super::EncodedSnapshot`], which the caller may have written already.
+    /// Replaces the Raft snapshot and all log entries on disk. For a snapshot that this scheduler took
+    /// itself, these are the bytes of [`super::EncodedSnapshot`], which the caller may have written already.
     pub snapshot: Option<Arc<Vec<u8>>>,
-    /// Delete all stored Raft log entries whose index is lower than this.
-    pub first_kept: Option<u64>,
-    /// Whether to delete all stored Raft log entries.
-    pub clear_entries: bool,
     /// Raft log entries to store, replacing all stored entries from the first one's index onward.
     pub entries: Vec<LogEntry>,
     /// Replaces the stored Raft hard state (term, vote and commit index).

@@ -46,7 +46,7 @@ impl MemoryLog {
         self.entries.iter().skip_while(move |entry| entry.index <= index)
     }
 
-    pub(super) fn first(&self) -> u64 {
+    fn first(&self) -> u64 {
         self.base.0 + 1
     }
 

@@ -19,12 +19,7 @@ impl Disk {
     pub(super) fn persist(&mut self, persist: &Persist) {
         if persist.snapshot.is_some() {
             self.snapshot.clone_from(&persist.snapshot);
-        }
-        if persist.clear_entries {
             self.entries.clear();
-        }
-        if let Some(first) = persist.first_kept {
-            self.entries = self.entries.split_off(&first);
         }
         if let Some(first) = persist.entries.first() {
             self.entries.split_off(&first.index);
