@@ -25,9 +25,7 @@ const EXTENSION: &str = ".backup";
 pub fn create(cluster: &Cluster) -> Result<Vec<u8>> {
     let (key, draft) = (cluster.vault().key(), cluster.handle().draft());
     let summary = cluster.handle().view(summarize).context("this scheduler has no data")?;
-    let contents =
-        zstd::encode_all(&draft.finish()?.bytes[..], 0).context("failed to compress the backup")?;
-    Ok(key.seal_backup(summary, contents)?)
+    Ok(key.seal_backup(summary, draft.finish()?.bytes.to_vec())?)
 }
 
 /// Decrypts and decodes a backup file. Blocks.
@@ -36,8 +34,7 @@ pub fn create(cluster: &Cluster) -> Result<Vec<u8>> {
 /// Fails if this scheduler can't restore the file.
 pub fn open(cluster: &Cluster, file: &mut [u8]) -> Result<(Summary, Backup)> {
     let (summary, contents) = cluster.vault().key().open_backup(file)?;
-    let snapshot = zstd::decode_all(contents).context("failed to decompress the backup")?;
-    let backup = Backup::decode(&snapshot, &cluster.handle().config());
+    let backup = Backup::decode(contents, &cluster.handle().config());
     let backup = backup.with_context(|| {
         format!("the backup, from release {}, doesn't fit this scheduler", summary.release)
     })?;

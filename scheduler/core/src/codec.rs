@@ -1,16 +1,22 @@
-//! Encodes Raft commands, their results and the replicated state as one version byte followed by JSON. No
-//! other module depends on the format.
+//! Encodes Raft commands, their results and the replicated state as one version byte followed by JSON. The
+//! state's JSON is compressed, because every scheduler keeps its last snapshot in memory. No other module
+//! depends on the format.
 
 use crate::command::Command;
-use crate::hash::digest;
+use crate::hash::digest_of;
 use crate::outcome::OpResult;
 use crate::state::{State, StateTables};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::io::{self, BufWriter};
 
 /// The encoding version of Raft log entries and snapshots. Increment it whenever the shape of encoded data
 /// changes. Adding an optional field that is omitted at its default value doesn't count as a change.
-pub const VERSION: u8 = 7;
+pub const VERSION: u8 = 8;
+
+/// zstd's fastest regular level. The state's JSON is so repetitive that this is enough.
+const COMPRESSION_LEVEL: i32 = 1;
+const STATE: &str = "the replicated state";
 
 /// An error decoding a Raft command, its result or a Raft snapshot. In each variant, `what` names the
 /// expected value.
@@ -76,12 +82,20 @@ pub fn encode_state(state: &State) -> Result<Vec<u8>, EncodeError> {
 }
 
 pub(crate) fn encode_tables(tables: &StateTables) -> Result<Vec<u8>, EncodeError> {
-    encode("the replicated state", tables)
+    compress(tables).map_err(|cause| EncodeError { what: STATE, cause: serde_json::Error::io(cause) })
+}
+
+fn compress(tables: &StateTables) -> io::Result<Vec<u8>> {
+    let mut json = BufWriter::new(zstd::Encoder::new(vec![VERSION], COMPRESSION_LEVEL)?);
+    serde_json::to_writer(&mut json, tables)?;
+    json.into_inner()?.finish()
 }
 
 /// Decodes the replicated state from a Raft snapshot.
 pub fn decode_state(bytes: &[u8]) -> Result<State, DecodeError> {
-    decode::<StateTables>("the replicated state", bytes).map(State::from_tables)
+    let json = zstd::decode_all(strip_version(STATE, bytes)?)
+        .map_err(|cause| DecodeError::Shape { what: STATE, cause: serde_json::Error::io(cause) })?;
+    parse(STATE, &json).map(State::from_tables)
 }
 
 /// This binary's release version. Hashes of the replicated state ([`fingerprint`]) are comparable only within
@@ -90,12 +104,8 @@ pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
 /// A hash of the parts of the replicated state that affect decisions, used to detect diverged schedulers.
 /// Human-readable messages are excluded.
-pub fn fingerprint(state: &State) -> Result<u64, EncodeError> {
-    fingerprint_of(state.tables().clone())
-}
-
-pub(crate) fn fingerprint_of(tables: StateTables) -> Result<u64, EncodeError> {
-    encode("the replicated state", &tables.without_messages()).map(|bytes| digest(&bytes))
+pub(crate) fn fingerprint(tables: StateTables) -> u64 {
+    digest_of(&tables.without_messages())
 }
 
 fn encode<T: Serialize>(what: &'static str, value: &T) -> Result<Vec<u8>, EncodeError> {
@@ -105,11 +115,17 @@ fn encode<T: Serialize>(what: &'static str, value: &T) -> Result<Vec<u8>, Encode
 }
 
 fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {
+    parse(what, strip_version(what, bytes)?)
+}
+
+fn strip_version<'a>(what: &'static str, bytes: &'a [u8]) -> Result<&'a [u8], DecodeError> {
     match bytes.split_first() {
         None => Err(DecodeError::Empty { what }),
-        Some((&VERSION, json)) => {
-            serde_json::from_slice(json).map_err(|cause| DecodeError::Shape { what, cause })
-        }
+        Some((&VERSION, rest)) => Ok(rest),
         Some((&version, _)) => Err(DecodeError::Version { what, version }),
     }
+}
+
+fn parse<T: DeserializeOwned>(what: &'static str, json: &[u8]) -> Result<T, DecodeError> {
+    serde_json::from_slice(json).map_err(|cause| DecodeError::Shape { what, cause })
 }

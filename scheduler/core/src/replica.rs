@@ -47,8 +47,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use timeouts::{enforce_timeout, mix};
 
-/// The size from which the log is compacted at once, unless a snapshot is larger. The log is also kept in memory.
-const LOG_BYTES_MAX: usize = 16 << 20;
+/// The size from which the log is compacted at once, unless the state is larger. The log is also kept in memory.
+const LOG_BYTES_MAX: u64 = 16 << 20;
 
 /// One member of the schedulers' Raft group, with its copy of the replicated state.
 pub struct Replica {
@@ -78,7 +78,7 @@ pub struct Replica {
     /// hashes, or `None` if there is no such entry.
     uncompared_ticks: Option<usize>,
     /// The size of the entries that were applied since a Raft snapshot was last due.
-    uncompacted_bytes: usize,
+    uncompacted_bytes: u64,
     /// Raft log positions that other voters reported but this voter's log doesn't contain, which means that
     /// the logs have forked. By voter id.
     disputed: BTreeMap<u64, LogPosition>,
@@ -456,8 +456,8 @@ impl Replica {
 
     /// Once the log is too large, brings the next comparison forward, which takes a snapshot on all schedulers.
     fn count_log_bytes(&mut self, entry: &Entry) {
-        self.uncompacted_bytes += entry.data.len();
-        if self.uncompacted_bytes > LOG_BYTES_MAX.max(self.raw.store().snapshot_bytes()) {
+        self.uncompacted_bytes += entry.data.len() as u64;
+        if self.uncompacted_bytes > LOG_BYTES_MAX.max(self.state.cluster_footprint().bytes) {
             self.uncompacted_bytes = 0;
             self.uncompared_ticks = Some(self.config.compare_ticks);
         }

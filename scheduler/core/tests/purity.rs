@@ -1,7 +1,7 @@
 //! Checks that this crate can't do I/O, by allowing only the dependencies listed here.
 
 /// Allowed dependencies, each with the reason why it is needed.
-const ALLOWED_DEPENDENCIES: [&str; 9] = [
+const ALLOWED_DEPENDENCIES: [&str; 10] = [
     "dray-model", // shared data types
     "imbl",       // persistent collections, which make the state cheap to clone
     "serde",      // serialization of commands and state
@@ -11,6 +11,7 @@ const ALLOWED_DEPENDENCIES: [&str; 9] = [
     "prost-raft", // serialization of Raft messages
     "slog",       // the raft crate takes a logger argument
     "humantime",  // human-readable durations
+    "zstd",       // compression of snapshots, in memory
 ];
 
 #[test]

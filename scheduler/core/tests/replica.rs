@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
 use dray_model::ids::NodeName;
+use prost_raft::Message as _;
 use scheduler_core::membership::MembershipChange;
 use scheduler_core::replica::{
     Effects, FatalError, LeadershipLost, Recovered, ReplicaConfig, StartError, SubmitError, Ticket,
@@ -385,10 +386,13 @@ fn divergence_is_detected_between_snapshots() {
         "an idle cluster should append no comparison entries"
     );
     // Corrupt the snapshot, as a bug or faulty memory would.
-    let mut snapshot = trio.disks[&follower].snapshot.as_deref().unwrap().clone();
-    let at = snapshot.windows(16).position(|text| text == br#""cordoned":false"#).unwrap();
-    snapshot[at..at + 16].copy_from_slice(br#""cordoned":true "#);
-    trio.disks.get_mut(&follower).unwrap().snapshot = Some(snapshot.into());
+    let stored = trio.disks.get_mut(&follower).unwrap().snapshot.as_mut().unwrap();
+    let mut snapshot = raft::prelude::Snapshot::decode(stored.as_slice()).unwrap();
+    let json = String::from_utf8(zstd::decode_all(&snapshot.data.split_off(1)[..]).unwrap()).unwrap();
+    let corrupt = json.replacen(r#""cordoned":false"#, r#""cordoned":true"#, 1);
+    snapshot.data.extend(zstd::encode_all(corrupt.as_bytes(), 1).unwrap());
+    *stored = snapshot.encode_to_vec().into();
+
     trio.restart(follower);
     trio.register(1..2);
     assert!(matches!(trio.fatal(), FatalError::Diverged { index, .. } if index < 20));

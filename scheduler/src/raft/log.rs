@@ -3,7 +3,7 @@
 //! ```text
 //! DIR/lock             held while the directory is open
 //! DIR/raft.log         a WAL; its first record names the snapshot that belongs to it
-//! DIR/snapshot-<n>     magic, crc32, zstd of the snapshot
+//! DIR/snapshot-<n>     magic, crc32, the snapshot
 //! DIR/quarantine       why this log must not be used; only an operator removes it
 //! ```
 //!

@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-const MAGIC: [u8; 8] = *b"DRAYSNP1";
+const MAGIC: [u8; 8] = *b"DRAYSNP2";
 const PREFIX: &str = "snapshot-";
 
 fn path_of(directory: &Path, number: u64) -> PathBuf {
@@ -21,17 +21,16 @@ pub struct StagedSnapshot {
 }
 
 impl StagedSnapshot {
-    /// Compresses a Raft snapshot and syncs it to a temporary file. This can be slow, and may run on another
+    /// Syncs a Raft snapshot to a temporary file. This can be slow, and may run on another
     /// thread than the one that writes the Raft log.
     pub fn write(directory: &Path, snapshot: &Arc<Vec<u8>>) -> Result<StagedSnapshot, WalError> {
-        let path = directory.join(format!("{PREFIX}{:08x}.new", crc32fast::hash(snapshot)));
-        let packed =
-            zstd::encode_all(snapshot.as_slice(), 1).map_err(|cause| io_error("compress", &path, cause))?;
+        let checksum = crc32fast::hash(snapshot);
+        let path = directory.join(format!("{PREFIX}{checksum:08x}.new"));
         let write = || -> std::io::Result<()> {
             let mut file = File::create(&path)?;
             file.write_all(&MAGIC)?;
-            file.write_all(&crc32fast::hash(&packed).to_le_bytes())?;
-            file.write_all(&packed)?;
+            file.write_all(&checksum.to_le_bytes())?;
+            file.write_all(snapshot)?;
             file.sync_all()
         };
         write().map_err(|cause| io_error("write", &path, cause))?;
@@ -52,7 +51,7 @@ impl StagedSnapshot {
     }
 }
 
-/// Reads, verifies and decompresses the Raft snapshot file with sequence number `number`.
+/// Reads and verifies the Raft snapshot file with sequence number `number`.
 pub fn read(directory: &Path, number: u64) -> Result<Vec<u8>, WalError> {
     let path = path_of(directory, number);
     let bytes = std::fs::read(&path).map_err(|cause| io_error("read", &path, cause))?;
@@ -61,11 +60,11 @@ pub fn read(directory: &Path, number: u64) -> Result<Vec<u8>, WalError> {
 
 fn unpack(bytes: &[u8]) -> Result<Vec<u8>, String> {
     let rest = bytes.strip_prefix(&MAGIC).ok_or("invalid magic number")?;
-    let (crc, packed) = rest.split_first_chunk::<4>().ok_or("truncated header")?;
-    if crc32fast::hash(packed) != u32::from_le_bytes(*crc) {
+    let (crc, snapshot) = rest.split_first_chunk::<4>().ok_or("truncated header")?;
+    if crc32fast::hash(snapshot) != u32::from_le_bytes(*crc) {
         return Err("checksum mismatch".into());
     }
-    zstd::decode_all(packed).map_err(|e| e.to_string())
+    Ok(snapshot.to_vec())
 }
 
 /// Removes all Raft snapshot files except the one with sequence number `number`.

@@ -33,7 +33,7 @@ impl SnapshotDraft {
     /// Serializes the Raft snapshot. This is slow for a large cluster state.
     pub fn finish(self) -> Result<EncodedSnapshot, EncodeError> {
         let snapshot = snapshot_of(&self.tables, self.term)?;
-        let fingerprint = codec::fingerprint_of(self.tables)?;
+        let fingerprint = codec::fingerprint(self.tables);
         let bytes = snapshot.encode_to_vec().into();
         Ok(EncodedSnapshot { snapshot, bytes, fingerprint })
     }

@@ -58,10 +58,6 @@ impl MemoryLog {
         self.snapshot.get_metadata().index
     }
 
-    pub(super) fn snapshot_bytes(&self) -> usize {
-        self.snapshot.data.len()
-    }
-
     /// The term of the Raft log entry at `index`, unless it was compacted or doesn't exist yet.
     pub(super) fn term_of(&self, index: u64) -> Option<u64> {
         if index == self.base.0 {

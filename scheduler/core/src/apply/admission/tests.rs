@@ -1,3 +1,4 @@
+use dray_model::limits::stored_bytes;
 use dray_model::namespace::{NamespaceSpec, Quota};
 use dray_model::object::user::UserSpec;
 use dray_model::object::{ObjectDefinition, ObjectSpec};
@@ -8,7 +9,6 @@ use dray_model::update::{Rollout, TaskFailure};
 use dray_model::{Workload, WorkloadName};
 use serde_json::{Value, json};
 
-use crate::codec::encode_state;
 use crate::{Command, Op, State};
 
 const ADMIN: Option<&str> = None;
@@ -205,7 +205,7 @@ fn large_specs_are_refused_and_not_kept_in_replies() {
         for _ in 0..50 {
             run(&mut state, TENANT, Op::RestartWorkload { name: "large".parse().unwrap() }).unwrap();
         }
-        encode_state(&state).unwrap().len()
+        stored_bytes(state.tables())
     });
     assert!(second - first < 50 * 1000, "the state grew from {first} to {second} bytes");
 }
