@@ -44,7 +44,7 @@ pub struct Assignment {
     /// The addresses of the cluster's schedulers.
     pub schedulers: BTreeSet<SocketAddr>,
     /// The workloads of `tasks` and `migrations`. The agent only keeps them, for a cluster that has lost its log.
-    pub workloads: BTreeMap<WorkloadName, WorkloadSettings>,
+    pub workloads: BTreeMap<WorkloadName, Arc<WorkloadSettings>>,
     /// Kept like `workloads`. `None` in the placeholder of a node that has had no assignment since it booted.
     pub node: Option<NodeSettings>,
 }
@@ -291,7 +291,7 @@ pub struct AssignmentDiff {
     pub volumes: BTreeMap<VolumeDir, Option<VolumeAction>>,
     /// The addresses of all schedulers, or none if they are unchanged.
     pub schedulers: BTreeSet<SocketAddr>,
-    pub workloads: BTreeMap<WorkloadName, Option<WorkloadSettings>>,
+    pub workloads: BTreeMap<WorkloadName, Option<Arc<WorkloadSettings>>>,
     /// `None` if unchanged.
     pub node: Option<NodeSettings>,
 }

@@ -45,8 +45,7 @@ pub fn assignment_with(state: &State, node: &NodeName, assignments: &CheckpointA
     let migrations = migrations(state, node);
     let ids = tasks.keys().chain(migrations.values().map(|migration| &migration.task.task));
     let names: BTreeSet<_> = ids.map(|id| &id.workload).collect();
-    let workloads =
-        names.into_iter().filter_map(|name| Some((name.clone(), state.workload(name)?.settings())));
+    let workloads = names.into_iter().filter_map(|name| Some((name.clone(), state.settings_of(name)?)));
     Assignment {
         generation: state.applied(),
         position: state.identity().position(),

@@ -65,6 +65,7 @@ use dray_model::object::StoredObject;
 use dray_model::resources::ResourceAmounts;
 use dray_model::secret::Secret;
 use dray_model::spec::{Template, WorkloadKind};
+use dray_model::workload::WorkloadSettings;
 use dray_model::{Checkpoint, Liveness, Migration, Node, Task, TaskPhase, Volume, VolumeId, Workload};
 use footprints::Footprints;
 use imbl::{OrdMap, OrdSet};
@@ -90,7 +91,7 @@ pub struct StateTables {
     /// Each workload's task templates by revision: the current one, those that tasks still run, and the
     /// revision history. Container images are pinned by digest.
     pub(crate) templates: OrdMap<WorkloadName, BTreeMap<u64, Arc<Template>>>,
-    pub(crate) tasks: OrdMap<TaskId, Task>,
+    pub(crate) tasks: OrdMap<TaskId, Arc<Task>>,
     pub(crate) grants: EpochGrants,
     pub(crate) nodes: OrdMap<NodeName, Node>,
     /// Each node's session ID: the Raft log index of its agent's latest registration.
@@ -126,6 +127,8 @@ pub struct State {
     restoring: OrdSet<TaskId>,
     claims: ClaimIndex,
     hosts: OrdMap<String, IngressHost>,
+    /// Each workload's settings, which the assignments of all its nodes share.
+    settings: OrdMap<WorkloadName, Arc<WorkloadSettings>>,
     changes: Vec<Change>,
     affected: AffectedNodes,
     /// The user whose command is being applied.
@@ -172,13 +175,16 @@ impl State {
         let restoring = tables.tasks.values().filter(|task| task.restore.is_some());
         let mut claims = ClaimIndex::default();
         let mut hosts = OrdMap::new();
+        let mut settings = OrdMap::new();
         for (name, workload) in &tables.workloads {
             claims.update(name, None, Some(workload));
             hosts::add(&mut hosts, workload);
+            settings.insert(name.clone(), Arc::new(workload.settings()));
         }
 
         State {
             hosts,
+            settings,
             usage: AllocationIndex::of(&tables),
             keepers: KeeperIndex::of(&tables),
             progress: ReconcileIndex::of(&tables),
@@ -267,6 +273,10 @@ impl State {
         self.tables.workloads.get(name).map(Arc::as_ref)
     }
 
+    pub(crate) fn settings_of(&self, name: &WorkloadName) -> Option<Arc<WorkloadSettings>> {
+        self.settings.get(name).cloned()
+    }
+
     /// Whether a workload exists, or will exist once the transaction in progress has been applied.
     pub(crate) fn expects_workload(&self, name: &WorkloadName) -> bool {
         self.workload(name).is_some() || self.is_upcoming(name)
@@ -296,12 +306,12 @@ impl State {
         self.workload(&task.id.workload).map_or(0, |workload| workload.spec.priority)
     }
 
-    pub fn tasks(&self) -> &OrdMap<TaskId, Task> {
+    pub fn tasks(&self) -> &OrdMap<TaskId, Arc<Task>> {
         &self.tables.tasks
     }
 
     pub fn task(&self, id: &TaskId) -> Option<&Task> {
-        self.tables.tasks.get(id)
+        self.tables.tasks.get(id).map(Arc::as_ref)
     }
 
     /// Returns a task, or the refusal for a command that names an unknown one.
@@ -311,13 +321,13 @@ impl State {
 
     /// Returns a workload's tasks, ordered by slot (replica ordinal).
     pub fn tasks_of(&self, name: &WorkloadName) -> impl DoubleEndedIterator<Item = &Task> + use<'_> {
-        self.tables.tasks.range(TaskId::all_of(name)).map(|(_, task)| task)
+        self.tables.tasks.range(TaskId::all_of(name)).map(|(_, task)| task.as_ref())
     }
 
     /// Returns the tasks that a node owns, including exited ones.
     pub fn tasks_on(&self, node: &NodeName) -> impl Iterator<Item = &Task> + use<'_> {
         let ids = self.usage.of_node(node).tasks.iter();
-        ids.filter_map(|id| self.tables.tasks.get(id))
+        ids.filter_map(|id| self.task(id))
     }
 
     /// Returns the tasks whose migration to a node is neither committed nor aborted yet.

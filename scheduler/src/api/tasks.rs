@@ -16,6 +16,7 @@ use dray_proto::v1 as wire;
 use imbl::OrdMap;
 use scheduler_core::{Change, Op, Refusal, State, conditions};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use tonic::{Request, Status};
 use wire::task_service_server::TaskService;
 
@@ -41,7 +42,7 @@ impl TaskService for Api {
 
 impl Kind for wire::Task {
     type Id = TaskId;
-    type Record = Task;
+    type Record = Arc<Task>;
 
     const FIELDS: &[Field<Self>] = &[
         ("workload", |task| task.id.workload.to_string()),
@@ -49,7 +50,7 @@ impl Kind for wire::Task {
         ("phase", |task| spelled!(TaskPhase, task.observed.phase)),
     ];
 
-    fn table(state: &State) -> &OrdMap<TaskId, Task> {
+    fn table(state: &State) -> &OrdMap<TaskId, Arc<Task>> {
         state.tasks()
     }
 
@@ -71,7 +72,7 @@ impl Kind for wire::Task {
         touched
     }
 
-    fn render<'a>(View { state, reasons, .. }: &mut View<'a>, task: &'a Task) -> wire::Task {
+    fn render<'a>(View { state, reasons, .. }: &mut View<'a>, task: &'a Arc<Task>) -> wire::Task {
         let (observed, awaited) = (&task.observed, missing_image(state, task));
         let message = match (reasons.of(task), awaited) {
             (none, Some(image)) if none.is_empty() => format!("waiting for image {}", image.reference),
@@ -118,12 +119,12 @@ impl Kind for wire::Task {
         refusal_status(Refusal::UnknownTask { task })
     }
 
-    fn labels<'a>(state: &'a State, task: &'a Task) -> &'a Labels {
+    fn labels<'a>(state: &'a State, task: &'a Arc<Task>) -> &'a Labels {
         labels_of(state, &task.id.workload)
     }
 
     /// Any change can alter the reason why a task is pending.
-    fn is_volatile(state: &State, task: &Task, _: u64) -> bool {
+    fn is_volatile(state: &State, task: &Arc<Task>, _: u64) -> bool {
         state.is_waiting(task)
     }
 

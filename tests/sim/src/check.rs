@@ -696,7 +696,7 @@ fn unconverged_state(state: &State) -> Option<String> {
     let wanted = |w: &&dray_model::Workload| state.tasks_of(&w.name).count() != w.spec.replicas as usize;
     let short = state.workloads().values().map(AsRef::as_ref).find(wanted);
     let idle = |task: &&Task| task.observed.phase != TaskPhase::Running && task.suspended.is_none();
-    let idle = state.tasks().values().find(idle);
+    let idle = state.tasks().values().map(AsRef::as_ref).find(idle);
     let is_updated = |w: &&dray_model::Workload| {
         w.rollout.is_some()
             || state.tasks_of(&w.name).any(|task| task.revision != w.revision && task.suspended.is_none())

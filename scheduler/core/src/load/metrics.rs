@@ -143,7 +143,9 @@ impl Metrics {
             ))
         };
         let mut tasks = Vec::with_capacity(self.tasks.len());
-        tasks.extend(state.tasks().values().filter(|task| is_running(task)).filter_map(task_load));
+        tasks.extend(
+            state.tasks().values().map(AsRef::as_ref).filter(|task| is_running(task)).filter_map(task_load),
+        );
         ClusterLoad { nodes, tasks, last_migration: state.migrations().keys().next_back().copied() }
     }
 

@@ -3,6 +3,8 @@
 //! Schedulers running different releases may word the same message differently. That must not count as
 //! divergence, because no decision depends on the text.
 
+use std::sync::Arc;
+
 use super::{EventLog, StateTables, edit_all};
 
 impl StateTables {
@@ -12,7 +14,12 @@ impl StateTables {
         let mut tables = self;
         tables.events = EventLog::default();
         tables.requests.clear_replies();
-        edit_all(&mut tables.tasks, |task| task.observed.message.clear());
+        edit_all(&mut tables.tasks, |task| {
+            // Most tasks have no message, and needn't be copied.
+            if !task.observed.message.is_empty() {
+                Arc::make_mut(task).observed.message.clear();
+            }
+        });
         let clear = |failure: &mut Option<String>| failure.iter_mut().for_each(String::clear);
         edit_all(&mut tables.migrations.records, |migration| clear(&mut migration.failure));
         edit_all(&mut tables.checkpoints, |checkpoint| clear(&mut checkpoint.failure));

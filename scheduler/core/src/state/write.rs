@@ -154,13 +154,14 @@ impl State {
         self.claims.update(&name, old, Some(&workload));
         old.inspect(|old| hosts::remove(&mut self.hosts, old));
         hosts::add(&mut self.hosts, &workload);
-        let settings = workload.settings();
+        let settings = Arc::new(workload.settings());
         let replication = workload.spec.template.replication();
         let old = self.tables.workloads.insert(name.clone(), workload.into());
         if old.as_ref().and_then(|old| old.spec.template.replication()) != replication {
             self.affect_volume_nodes(&name);
         }
-        if old.is_none_or(|old| old.settings() != settings) {
+        if self.settings.get(&name) != Some(&settings) {
+            self.settings.insert(name.clone(), settings);
             let nodes: Vec<NodeName> = self.tasks_of(&name).filter_map(|task| task.node.clone()).collect();
             self.affected.nodes.extend(nodes);
         }
@@ -212,6 +213,7 @@ impl State {
             self.tables.service_addresses.retain_for(name.as_str(), ip);
         }
         self.tables.templates.remove(name);
+        self.settings.remove(name);
         self.affect_volume_nodes(name);
         self.progress.recount(&self.tables, name);
         self.affect_superseded_image_holders();
@@ -268,7 +270,7 @@ impl State {
             false => self.restoring.remove(&id),
         };
         let replaced = old.is_some_and(|old| old.revision != task.revision);
-        self.tables.tasks.insert(id.clone(), task);
+        self.tables.tasks.insert(id.clone(), task.into());
         if replaced {
             self.prune_templates(&id.workload);
             self.affect_superseded_image_holders();

@@ -107,7 +107,7 @@ fn capacity_holds(before: &State, after: &State) -> Result<(), TestCaseError> {
         let template = |state: &State| state.template(&task.id.workload, task.revision).cloned();
         template(before).is_some_and(|then| template(after) != Some(then))
     };
-    if after.tasks().values().any(adjusted) {
+    if after.tasks().values().map(AsRef::as_ref).any(adjusted) {
         return Ok(());
     }
     for node in after.nodes().values() {

@@ -11,6 +11,7 @@ use dray_model::task::TaskStatus;
 use dray_model::{DesiredState, Migration, MigrationPhase, NodeName, Task, TaskId, TaskPhase};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 /// Evidence that a node had the right to run a task.
 #[derive(Debug, Clone, Copy)]
@@ -169,7 +170,7 @@ impl<'a> Adoption<'a> {
             nominated_node: None,
         };
         self.new.grants.assign(id, assigned.epoch, assigned.on_node_loss, assigned.lease_ms);
-        self.new.tasks.insert(id.clone(), task);
+        self.new.tasks.insert(id.clone(), task.into());
     }
 
     /// Whether a node still waits for the outcome of a task's migration that its target has long finished with. It was
@@ -191,7 +192,7 @@ impl<'a> Adoption<'a> {
         let open = self.old.migrations().values().filter(|m| !m.phase.is_final());
         for mut migration in open.filter(is_outdated).cloned().collect::<Vec<_>>() {
             migration.advance(MigrationPhase::Cleaned, now_ms);
-            if let Some(task) = self.new.tasks.get_mut(&migration.task) {
+            if let Some(task) = self.new.tasks.get_mut(&migration.task).map(Arc::make_mut) {
                 task.migration.take_if(|id| *id == migration.id);
             }
             self.new.migrations.put(migration);
@@ -206,7 +207,7 @@ impl<'a> Adoption<'a> {
         let (id, phase, (source, target)) = (assigned.migration, assigned.phase, sides(reporter, assigned));
         let is_current =
             |task: &&mut Task| task.node.as_ref() == Some(target) && task.epoch == assigned.task.epoch;
-        let task = self.new.tasks.get_mut(&assigned.task.task).filter(is_current);
+        let task = self.new.tasks.get_mut(&assigned.task.task).map(Arc::make_mut).filter(is_current);
         let Some(task) = task.filter(|_| id.0 <= COUNTER_MAX && self.new.nodes.contains_key(source)) else {
             return;
         };

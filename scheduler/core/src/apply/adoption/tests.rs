@@ -200,7 +200,11 @@ fn implausible_claims_are_not_adopted() {
         |one| one.tasks.values_mut().for_each(|task| task.epoch = Epoch(u64::MAX)),
         |one| one.tasks.values_mut().for_each(|task| task.ip = [192, 0, 2, 1].into()),
         |one| one.tasks.values_mut().for_each(|task| task.ip = one.node.as_ref().unwrap().overlay_ip),
-        |one| one.workloads.values_mut().for_each(|workload| workload.spec.replicas = u32::MAX),
+        |one| {
+            one.workloads
+                .values_mut()
+                .for_each(|workload| std::sync::Arc::make_mut(workload).spec.replicas = u32::MAX)
+        },
     ];
     for (number, lie) in lies.iter().enumerate() {
         let (mut restored, mut reports) = (backup.clone(), reports(&live));

@@ -97,9 +97,9 @@ impl<'a> Adoption<'a> {
         for (_, report) in &self.ahead {
             for (name, reported) in &report.workloads {
                 let logged = self.old.workload(name).filter(|_| self.is_late(report));
-                newest
-                    .entry(name)
-                    .or_insert_with(|| logged.map_or_else(|| reported.clone(), Workload::settings));
+                newest.entry(name).or_insert_with(|| {
+                    logged.map_or_else(|| WorkloadSettings::clone(reported), Workload::settings)
+                });
             }
         }
         newest
@@ -177,7 +177,7 @@ impl<'a> Adoption<'a> {
         if self.ahead.is_empty() {
             return;
         }
-        let placed = |task: &Task| task.node.as_ref().map(|_| task.id.workload.clone());
+        let placed = |task: &Arc<Task>| task.node.as_ref().map(|_| task.id.workload.clone());
         let running: BTreeSet<WorkloadName> = self.new.tasks.values().filter_map(placed).collect();
         let gone: BTreeSet<WorkloadName> = &self.old.tasks().values().filter_map(placed).collect() - &running;
         let in_use =
