@@ -21,8 +21,10 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// has since been skipped.
 const RESULT_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// A callback that pulls a container image into the cluster. The error is a message for the user.
-pub type ImagePuller = Arc<dyn Fn(String) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
+/// A callback that pulls a container image into the cluster, optionally for the tenants of a namespace. The
+/// error is a message for the user.
+pub type ImagePuller =
+    Arc<dyn Fn(String, Option<String>) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
 /// The completion time and result of pulling the container images for one cron job run.
 type PullOutcome = (Instant, Result<(), String>);
@@ -48,7 +50,12 @@ impl Prepulls {
         if images.is_empty() {
             return Some(step);
         }
-        let Err(why) = self.poll(workload, images)? else { return Some(step) };
+
+        // A tenant may have written the job, so its pulls have a tenant's limits.
+        let namespace = workload.namespace();
+        let pulled_for = state.has_tenant_operator(namespace).then(|| namespace.to_owned());
+
+        let Err(why) = self.poll(workload, images, pulled_for)? else { return Some(step) };
         Some(PlanStep {
             op: Op::SkipRun { workload: workload.clone(), due_ms: *due_ms, why: why.clone() },
             reason: why,
@@ -57,8 +64,13 @@ impl Prepulls {
 
     /// Starts or polls the pull of a workload's container images. Returns `None` while the pull is in
     /// progress.
-    fn poll(&mut self, workload: &WorkloadName, images: Vec<String>) -> Option<Result<(), String>> {
-        let start = || AbortOnDropHandle::new(tokio::spawn(pull_all(self.pull.clone(), images)));
+    fn poll(
+        &mut self,
+        workload: &WorkloadName,
+        images: Vec<String>,
+        pulled_for: Option<String>,
+    ) -> Option<Result<(), String>> {
+        let start = || AbortOnDropHandle::new(tokio::spawn(pull_all(self.pull.clone(), images, pulled_for)));
         let joined = self.in_progress.entry(workload.clone()).or_insert_with(start).now_or_never()?;
         self.in_progress.remove(workload);
         let (ended, result) = joined.ok()?;
@@ -66,10 +78,10 @@ impl Prepulls {
     }
 }
 
-async fn pull_all(pull: ImagePuller, images: Vec<String>) -> PullOutcome {
+async fn pull_all(pull: ImagePuller, images: Vec<String>, pulled_for: Option<String>) -> PullOutcome {
     let pulling = async {
         for image in images {
-            pull(image.clone())
+            pull(image.clone(), pulled_for.clone())
                 .await
                 .map_err(|why| format!("failed to pull {image} (`imagePullPolicy: always`): {why}"))?;
         }

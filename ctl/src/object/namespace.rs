@@ -16,7 +16,7 @@ impl ApiObject for wire::Namespace {
         KindInfo {
             names: ["namespace", "namespaces", "ns"],
             columns: &["NAME", "STATUS", "WORKLOADS", "CPU", "MEMORY", "DISK", "AGE"],
-            wide_columns: &["TASKS", "OBJECTS", "STORED", "LABELS"],
+            wide_columns: &["TASKS", "OBJECTS", "STORED", "ARTIFACTS", "LABELS"],
             related: &[ObjectKind::Workload, ObjectKind::Volume, ObjectKind::Event],
             max_listed: usize::MAX,
             delete: deletion!(NamespaceServiceClient::delete_namespace(DeleteNamespaceRequest)),
@@ -38,7 +38,7 @@ impl ApiObject for wire::Namespace {
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
         let ([cpu, memory, disk], (state, _)) = (usage(self), summary(self));
-        let [tasks, objects, stored] = footprint(self);
+        let [tasks, objects, stored, artifacts] = footprint(self);
         let summary = fields(&[
             ("Name", self.name().into()),
             ("Labels", pairs(&self.metadata().labels)),
@@ -50,6 +50,7 @@ impl ApiObject for wire::Namespace {
             ("Tasks", tasks),
             ("Objects", objects),
             ("Stored", stored),
+            ("Artifacts", artifacts),
             ("Created", timestamp_with_age(self.created_ms(), now_ms)),
         ]);
         Ok(summary + &section("Spec", &yaml(&Json::of(&self.spec.clone().unwrap_or_default()).for_people())?))
@@ -74,13 +75,18 @@ fn usage(namespace: &wire::Namespace) -> [String; 3] {
     .map(|(requested, limit)| if limit.is_empty() { requested } else { format!("{requested}/{limit}") })
 }
 
-/// Formats the tasks, objects and stored bytes as `USED/LIMIT`.
-fn footprint(namespace: &wire::Namespace) -> [String; 3] {
+/// Formats the tasks, objects, stored bytes and artifacts as `USED/LIMIT`.
+fn footprint(namespace: &wire::Namespace) -> [String; 4] {
     let status = namespace.status.clone().unwrap_or_default();
     let policy = namespace.spec.clone().and_then(|spec| spec.policy).unwrap_or_default();
     [
         format!("{}/{}", status.tasks, policy.max_tasks()),
         format!("{}/{}", status.objects, policy.max_objects()),
         format!("{}/{}", MemoryBytes(status.stored_bytes.next_multiple_of(1024)), policy.max_stored_size),
+        format!(
+            "{}/{}",
+            MemoryBytes(status.artifact_bytes.next_multiple_of(1 << 20)),
+            policy.max_artifact_size
+        ),
     ]
 }

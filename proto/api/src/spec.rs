@@ -203,6 +203,7 @@ structs! {
         max_tasks = NamespacePolicy::RESTRICTED.max_tasks,
         max_objects = NamespacePolicy::RESTRICTED.max_objects,
         max_stored_size = NamespacePolicy::RESTRICTED.max_stored_size,
+        max_artifact_size = NamespacePolicy::RESTRICTED.max_artifact_size,
     }
     BackupScheduleSpec { repository!, secret!, interval!, selector, keep_last, keep_within, create_repository, suspended, }
     IpPoolSpec { network!, addresses!, namespaces, }

@@ -28,6 +28,8 @@ pub struct Image {
     pub holders: BTreeSet<NodeName>,
     /// When the container image was first imported, in Unix milliseconds.
     pub imported_ms: u64,
+    /// The namespace whose operator had the image pulled. The image counts against its `maxArtifactSize`.
+    pub pulled_for: Option<String>,
 }
 
 impl Image {

@@ -27,6 +27,7 @@ pub struct NamespacePolicy {
     pub max_tasks: u32,
     pub max_objects: u32,
     pub max_stored_size: MemoryBytes,
+    pub max_artifact_size: MemoryBytes,
 }
 
 /// Consecutive ports, including both ends.
@@ -49,6 +50,7 @@ impl NamespacePolicy {
         max_tasks: 500,
         max_objects: 1000,
         max_stored_size: MemoryBytes(8 << 20),
+        max_artifact_size: MemoryBytes(20 << 30),
     };
 
     /// The initial policy of `default`. It withholds only what weakens the sandbox or reveals keys.
@@ -61,6 +63,7 @@ impl NamespacePolicy {
             max_tasks: 100_000,
             max_objects: 100_000,
             max_stored_size: MemoryBytes(CLUSTER_BYTES_MAX),
+            max_artifact_size: MemoryBytes(100 << 40),
             ..NamespacePolicy::RESTRICTED
         }
     }

@@ -43,7 +43,7 @@ mod volume_replicas;
 mod volumes;
 mod workloads;
 
-pub use admission::blame;
+pub use admission::{blame, check_artifact_room};
 pub use hold::plan_record_held_node;
 pub use namespaces::check_open as check_namespace;
 pub use spec_diff::changed_object_fields;
@@ -194,9 +194,7 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         }
         Op::MarkNodeOff { node } => nodes::mark_off(state, node),
         Op::MarkNodeLost { node, session } => nodes::mark_lost(state, node, *session),
-        Op::ImportImage { node, reference, digest, size_bytes } => {
-            images::import(state, node, reference, digest, *size_bytes)
-        }
+        Op::ImportImage(image) => images::import(state, image),
         Op::DeleteImage { reference } => images::delete(state, reference),
         Op::PutSecret(request) => secrets::put(state, request),
         Op::DeleteSecret { id } => secrets::delete(state, id),

@@ -236,16 +236,7 @@ pub enum Op {
     },
     /// Points a container image reference at a digest, replacing any previous one. Proposed once a user's
     /// import is stored on a node.
-    ImportImage {
-        /// The node that holds the imported container image.
-        node: NodeName,
-        /// The image name that workloads use.
-        reference: String,
-        /// The digest of the image manifest, as `sha256:<hex>`.
-        digest: String,
-        /// Total size of the image's blobs.
-        size_bytes: u64,
-    },
+    ImportImage(ImportedImage),
     /// Untags a container image. Nodes remove its content once nothing uses it.
     DeleteImage { reference: String },
     /// Creates or updates a secret, and propagates changed values to the workloads that use them.
@@ -464,6 +455,20 @@ pub enum Op {
     },
     /// Removes a deleted workload that has no tasks left.
     RemoveWorkload { name: WorkloadName },
+}
+
+/// A container image that a node has stored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImportedImage {
+    pub node: NodeName,
+    /// The image name that workloads use.
+    pub reference: String,
+    /// The digest of the image manifest, as `sha256:<hex>`.
+    pub digest: String,
+    /// Total size of the image's blobs.
+    pub size_bytes: u64,
+    /// The namespace whose operator had the image pulled.
+    pub pulled_for: Option<String>,
 }
 
 /// A change to the rolling maintenance. Those with an `attempt` are the leader's, and are refused in any other attempt.

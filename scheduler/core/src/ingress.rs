@@ -167,6 +167,7 @@ fn prefix(route: &IngressRoute) -> &str {
 mod tests {
     use super::*;
     use crate::Op;
+    use crate::command::ImportedImage;
     use crate::testing::{cluster, run, workload_spec};
 
     fn routed_to(port: u16) -> WorkloadSpec {
@@ -194,7 +195,11 @@ mod tests {
     fn section_is_not_kept_once_its_workload_is_gone() {
         let mut state = cluster(1);
         let (node, reference, digest) = ("node-1".parse().unwrap(), "web:1".into(), "sha256:a".into());
-        run(&mut state, Op::ImportImage { node, reference, digest, size_bytes: 1 }).unwrap();
+        run(
+            &mut state,
+            Op::ImportImage(ImportedImage { node, reference, digest, size_bytes: 1, pulled_for: None }),
+        )
+        .unwrap();
         let (name, spec) = ("shop".parse().unwrap(), routed_to(80).into());
         run(&mut state, Op::ApplyWorkload { name, labels: [].into(), spec }).unwrap();
         let section = Site::all(&state).next().unwrap().render("");

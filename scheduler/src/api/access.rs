@@ -178,7 +178,7 @@ pub(super) fn objects_of(op: &Op) -> Vec<String> {
         Op::ChangeMembership(change) => vec![format!("scheduler/{}", change.id())],
         Op::DeleteImage { reference } => vec![format!("image/{reference}")],
         // Whoever may apply a workload may have its image pulled. The calls about images audit their names.
-        Op::ImportImage { .. } => Vec::new(),
+        Op::ImportImage(_) => Vec::new(),
         _ => vec!["cluster".into()],
     }
 }

@@ -206,14 +206,14 @@ impl Api {
         warnings: &mut [Vec<String>],
     ) -> Result<(), DocumentError> {
         let (state, mut done) = (self.stale_snapshot(), Vec::new());
-        for (i, CheckedWorkload { spec, .. }) in workloads(items) {
+        for (i, CheckedWorkload { name, spec, .. }) in workloads(items) {
             for (position, container) in spec.template.containers.iter().enumerate() {
                 let wanted @ (image, policy) = (&container.image, container.image_pull_policy);
                 if done.contains(&wanted) || (policy != PullPolicy::Always && state.image(image).is_some()) {
                     continue;
                 }
                 let field = || format!("{}.image", spec.template.container_path(position));
-                let pulled = self.ensure_image(container, progress).await;
+                let pulled = self.ensure_image(name.namespace(), container, progress).await;
                 warnings[i].extend(pulled.map_err(|status| (i, pull_error(status, &field(), image)))?);
                 done.push(wanted);
             }

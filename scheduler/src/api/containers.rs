@@ -151,7 +151,7 @@ impl ContainerService for Api {
         }
         let agent = self.connect_audited(task, "Commit", format!("to image {reference}")).await?;
         let image = agent.unwrap_response(agent.containers().commit(request).await)?;
-        self.announce_as(&reference, agent.node, image).await.map(Response::new)
+        self.announce_as(&reference, agent.node, image, None).await.map(Response::new)
     }
 }
 

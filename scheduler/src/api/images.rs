@@ -16,6 +16,7 @@ use dray_proto::internal::StoredImage;
 use dray_proto::internal::node_image_service_client::NodeImageServiceClient;
 use dray_proto::v1 as wire;
 use imbl::OrdMap;
+use scheduler_core::command::ImportedImage;
 use scheduler_core::{Change, Command, Op, Refusal, State, apply};
 use std::cmp::Reverse;
 use std::net::SocketAddr;
@@ -47,7 +48,7 @@ impl ImageService for Api {
 
     async fn pull_image(&self, request: Request<wire::PullImageRequest>) -> RpcResult<Self::PullImageStream> {
         self.authorize_images([&request.get_ref().name], "").await?;
-        self.pull(request.into_inner()).await.map(Response::new)
+        self.pull(request.into_inner(), None).await.map(Response::new)
     }
 
     async fn push_image(&self, request: Request<wire::PushImageRequest>) -> RpcResult<Self::PushImageStream> {
@@ -82,7 +83,7 @@ impl ImageService for Api {
         })?;
         let mut items = Vec::new();
         for image in response.images {
-            items.push(self.announce(node.clone(), image).await?);
+            items.push(self.announce(node.clone(), image, None).await?);
         }
         Ok(Response::new(wire::ImportImageResponse { items }))
     }
@@ -96,7 +97,7 @@ impl ImageService for Api {
             return Ok(Response::new(unrecorded(tagged)));
         }
         let tagged = agent.tag(tagged).await.map_err(|status| agent_error(&status, &node))?.into_inner();
-        self.announce_as(&target, node, tagged).await.map(Response::new)
+        self.announce_as(&target, node, tagged, None).await.map(Response::new)
     }
 
     async fn inspect_image(
@@ -185,21 +186,33 @@ impl Api {
         wanted: &str,
         node: NodeName,
         image: StoredImage,
+        pulled_for: Option<String>,
     ) -> Result<wire::Image, Status> {
         if image.reference != normalized(wanted) {
             let message = format!("{node} returned image {:?} instead of {wanted}", image.reference);
             return Err(Status::internal(message));
         }
-        self.announce(node, image).await
+        self.announce(node, image, pulled_for).await
     }
 
     /// Records in the Raft log that `node` holds a container image that a user imported.
-    pub(super) async fn announce(&self, node: NodeName, image: StoredImage) -> Result<wire::Image, Status> {
+    pub(super) async fn announce(
+        &self,
+        node: NodeName,
+        image: StoredImage,
+        pulled_for: Option<String>,
+    ) -> Result<wire::Image, Status> {
         // Validate the node's response like an image report.
         let (reference, digest) = (image.reference.clone(), image.digest.clone());
         ImageReport::try_from(dray_proto::internal::ImageReport { reference, digest, ..Default::default() })?;
         let (reference, digest) = (image.reference.clone(), image.digest.clone());
-        let op = Op::ImportImage { node, reference, digest, size_bytes: image.size_bytes };
+        let op = Op::ImportImage(ImportedImage {
+            node,
+            reference,
+            digest,
+            size_bytes: image.size_bytes,
+            pulled_for,
+        });
         let (state, _) = self.write(op, WriteOptions::default()).await?;
         Ok(self.find(&state, &image.reference).unwrap_or_else(|| unrecorded(image)))
     }
@@ -289,7 +302,13 @@ pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<Strin
             warnings
                 .push(format!("image {reference} would be pulled; a dry run does not check that it exists"));
             let digest = reference.split_once('@').map_or("unknown", |(_, digest)| digest).to_owned();
-            let op = Op::ImportImage { node: node.clone(), reference, digest, size_bytes: 0 };
+            let op = Op::ImportImage(ImportedImage {
+                node: node.clone(),
+                reference,
+                digest,
+                size_bytes: 0,
+                pulled_for: None,
+            });
             apply(state, state.applied() + 1, &Command::new(unix_ms(), op));
         }
     }

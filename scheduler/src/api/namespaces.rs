@@ -47,7 +47,7 @@ impl Kind for wire::Namespace {
         Some(Self::name_of(key))
     }
 
-    fn affected(_: &State, changes: &BTreeSet<&Change>) -> BTreeSet<String> {
+    fn affected(state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<String> {
         let touched = changes.iter().filter_map(|change| match change {
             Change::Object(key) => key.strip_prefix("namespace/"),
             Change::Workload(name) => Some(name.namespace()),
@@ -55,6 +55,7 @@ impl Kind for wire::Namespace {
             Change::Task(id) => Some(id.namespace()),
             Change::Checkpoint(name) => Some(name.namespace()),
             Change::Secret(id) => Some(dray_model::namespace::of(&id.name)),
+            Change::Image(reference) => state.images().get(reference)?.pulled_for.as_deref(),
             _ => None,
         });
         touched.map(|name| key(ObjectSpec::NAMESPACE, name)).collect()
@@ -74,6 +75,7 @@ impl Kind for wire::Namespace {
                 tasks: footprint.tasks,
                 objects: footprint.objects(),
                 stored_bytes: footprint.bytes,
+                artifact_bytes: state.artifact_bytes(name),
                 quota_used: spec.map(|spec| quota::used(state, name, &spec.quota)).unwrap_or_default(),
             }),
         }

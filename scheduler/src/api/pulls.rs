@@ -21,6 +21,7 @@ use dray_proto::{internal, v1 as wire};
 use failover::Client;
 use futures::{TryFutureExt, TryStreamExt, stream};
 use scheduler_core::State;
+use scheduler_core::apply::check_artifact_room;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,9 +32,11 @@ use wire::image_event::Event;
 const LAYER_PEERS_MAX: usize = 8;
 
 impl Api {
+    /// Pulls an image. If that is for a tenant, it counts against the policy of the namespace `pulled_for`.
     pub(super) async fn pull(
         &self,
         request: wire::PullImageRequest,
+        pulled_for: Option<String>,
     ) -> Result<ResponseStream<wire::ImageEvent>, Status> {
         let reference = normalized(&request.name);
         let known =
@@ -42,8 +45,12 @@ impl Api {
         if let Some(image) = known.filter(|_| request.if_missing || reference.contains('@')) {
             return Ok(Box::pin(stream::iter([Ok(done(image))])));
         }
+        if let Some(namespace) = &pulled_for {
+            check_artifact_room(&self.stale_snapshot(), namespace).map_err(refusal_status)?;
+        }
+
         let agents = self.candidates(&request.node).await?;
-        let is_tenant = self.is_tenant();
+        let is_tenant = pulled_for.is_some();
         let mut repositories = self.sources(&reference).await?;
 
         let registry = SecretId { kind: SecretKind::Registry, name: repository(&reference).0.to_string() };
@@ -74,15 +81,15 @@ impl Api {
             async move { agent.pull(pull).await }
         });
         let api = self.clone();
-        Ok(Box::pin(
-            progress
-                .and_then(move |(node, event)| api.clone().announce_if_done(node, reference.clone(), event)),
-        ))
+        Ok(Box::pin(progress.and_then(move |(node, event)| {
+            api.clone().announce_if_done(node, reference.clone(), event, pulled_for.clone())
+        })))
     }
 
     /// Pulls a container's image if its pull policy says so. Returns a warning if that has to wait for a node.
     pub(super) async fn ensure_image(
         &self,
+        namespace: &str,
         container: &Container,
         progress: Option<&Sender<wire::ApplyResponse>>,
     ) -> Result<Option<String>, Status> {
@@ -95,7 +102,8 @@ impl Api {
             if_missing: policy != PullPolicy::Always,
             ..Default::default()
         };
-        let mut events = match self.pull(request).await {
+        let pulled_for = self.is_tenant().then(|| namespace.to_owned());
+        let mut events = match self.pull(request, pulled_for).await {
             Err(status) if Reason::of(&status) == Some(Reason::NoNodes) => {
                 return Ok(Some(format!(
                     "skipped the pull because the cluster has no nodes yet; run `clusterctl image pull {image}` after a node joins"
@@ -162,11 +170,11 @@ impl Api {
 
     /// Returns a callback that lets the scheduler pull container images like `clusterctl image pull`.
     pub fn puller(self) -> ImagePuller {
-        Arc::new(move |reference| {
+        Arc::new(move |reference, pulled_for| {
             let api = self.clone();
             let pulling = async move {
                 let request = wire::PullImageRequest { name: reference, ..Default::default() };
-                api.pull(request).await?.try_for_each(async |_| Ok(())).await
+                api.pull(request, pulled_for).await?.try_for_each(async |_| Ok(())).await
             };
             Box::pin(pulling.map_err(|status: Status| status.message().to_owned()))
         })
@@ -177,9 +185,10 @@ impl Api {
         node: NodeName,
         reference: String,
         event: internal::NodeImageEvent,
+        pulled_for: Option<String>,
     ) -> Result<wire::ImageEvent, Status> {
         let Some(NodeEvent::Done(image)) = event.event else { return Ok(render_event(event)) };
-        self.announce_as(&reference, node, image).await.map(done)
+        self.announce_as(&reference, node, image, pulled_for).await.map(done)
     }
 
     /// Returns gRPC clients for the nodes that may contact a container registry: the named node, or a few

@@ -96,7 +96,7 @@ impl WorkloadService for Api {
         for container in
             containers.iter().filter(|one| one.image_pull_policy == PullPolicy::Always && !validate_only)
         {
-            self.ensure_image(container, None).await?;
+            self.ensure_image(id.namespace(), container, None).await?;
         }
         self.update(&name, &etag, options, |name| Op::RestartWorkload { name }).await
     }

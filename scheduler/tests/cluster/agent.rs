@@ -9,6 +9,7 @@ use internal::raft_service_client::RaftServiceClient;
 use internal::scheduler_message::Message as FromScheduler;
 use internal::session_service_client::SessionServiceClient;
 use scheduler_core::codec::encode_command;
+use scheduler_core::command::ImportedImage;
 use scheduler_core::{Command, Op};
 use std::net::Ipv4Addr;
 use tokio::sync::mpsc;
@@ -154,8 +155,13 @@ impl FakeAgent {
 /// Proposes the command that records that `node` has imported the image used by [`crate::lab::workload`].
 async fn import_image(lab: &TestCluster, leader: u64, node: &str) {
     let digest = format!("sha256:{}", "0".repeat(64));
-    let op =
-        Op::ImportImage { node: node.parse().unwrap(), reference: "redis:7".into(), digest, size_bytes: 1 };
+    let op = Op::ImportImage(ImportedImage {
+        node: node.parse().unwrap(),
+        reference: "redis:7".into(),
+        digest,
+        size_bytes: 1,
+        pulled_for: None,
+    });
     let command = encode_command(&Command::new(0, op)).unwrap().into();
     let mut raft = RaftServiceClient::new(lab.channel_as("dray://scheduler/1", leader));
     let response =

@@ -10,7 +10,7 @@ use dray_model::resources::ResourceAmounts;
 use dray_model::usage::{NodeUsage, TaskUsage, UsageHistories, UsageHistory, millis};
 use dray_model::{DesiredState, Migration, MigrationPhase, NodeName, TaskId, TaskPhase, WorkloadName};
 use scheduler_core::balance::Balancer;
-use scheduler_core::command::NodeReport;
+use scheduler_core::command::{ImportedImage, NodeReport};
 use scheduler_core::load::{ClusterLoad, Metrics};
 use scheduler_core::plan::PlannerConfig;
 use scheduler_core::{Command, Op, Refusal, Reply, State, apply, plan};
@@ -81,12 +81,13 @@ impl ClusterModel {
         };
         self.must(Op::RegisterNode { name: node_name(index), info: Box::new(about) });
         if index == 0 {
-            self.must(Op::ImportImage {
+            self.must(Op::ImportImage(ImportedImage {
                 node: node_name(0),
                 reference: "app:1".into(),
                 digest: "sha256:1".into(),
                 size_bytes: 1,
-            });
+                pulled_for: None,
+            }));
         }
     }
 

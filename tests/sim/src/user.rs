@@ -14,7 +14,7 @@ use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadNam
 use dray_model::job::JobPolicy;
 use dray_model::spec::{Labels, MigrationMode, MigrationOverrides, OnTimeout, WorkloadKind, WorkloadSpec};
 use scheduler_core::balance::RebalanceTrigger;
-use scheduler_core::command::CheckpointRequest;
+use scheduler_core::command::{CheckpointRequest, ImportedImage};
 use scheduler_core::{Command, Op, Refusal, Reply, State};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -124,7 +124,16 @@ impl User {
         if !self.imported {
             self.importing = self.number + 1;
             let (reference, digest) = ("app:1".into(), "sha256:a".into());
-            self.submit(Op::ImportImage { node: name(1), reference, digest, size_bytes: 1 }, fabric);
+            self.submit(
+                Op::ImportImage(ImportedImage {
+                    node: name(1),
+                    reference,
+                    digest,
+                    size_bytes: 1,
+                    pulled_for: None,
+                }),
+                fabric,
+            );
         } else if self.quiet || fabric.rng.chance(50) {
             self.apply_baseline(fabric);
         } else if fabric.rng.chance(400) {

@@ -37,6 +37,7 @@ pub(super) fn admit(state: &mut State, op: &Op, apply: fn(&mut State, &Op) -> Op
 
     check_workloads(state, &draft, op)?;
     check_totals(state, &draft)?;
+    check_new_artifacts(state, &draft)?;
 
     *state = draft;
     Ok(reply)
@@ -52,6 +53,38 @@ pub(super) fn check_rollback(before: &State, after: &State, name: &WorkloadName)
     }
 
     quota::check(before, after, namespace)
+}
+
+/// Checks that a namespace's policy leaves room for another checkpoint or image. Its size isn't known beforehand, so the
+/// last one may exceed the limit.
+///
+/// # Errors
+/// Fails if the namespace has reached its `maxArtifactSize`.
+pub fn check_artifact_room(state: &State, namespace: &str) -> Result<(), Refusal> {
+    policy::check_artifacts(namespace, policy_of(state, namespace), state.artifact_bytes(namespace))
+}
+
+fn check_new_artifacts(before: &State, after: &State) -> Result<(), Refusal> {
+    if !before.is_tenant_acting() {
+        return Ok(());
+    }
+
+    for change in after.changes() {
+        if let Change::Checkpoint(name) = change
+            && before.checkpoint(name).is_none()
+        {
+            check_artifact_room(before, name.namespace())?;
+        }
+
+        if let Change::Image(reference) = change
+            && let Some(image) = after.images().get(reference)
+            && let Some(namespace) = &image.pulled_for
+            && before.image(&image.pinned()).is_none()
+        {
+            check_artifact_room(before, namespace)?;
+        }
+    }
+    Ok(())
 }
 
 /// Whether an operation only carries out what was admitted before, or follows a change of the nodes. Such an operation

@@ -3,6 +3,7 @@
 //! While a checkpoint is in progress, its task keeps its node and fencing epoch. A task stop, node loss or
 //! node reboot fails the checkpoint in the same Raft log entry, and migrations are refused.
 
+use super::admission::check_artifact_room;
 use super::namespaces::check_within;
 use super::{network, tasks, workloads};
 use crate::checkpoints::{after_reboot, chain, over_replicated, restorable};
@@ -41,7 +42,7 @@ pub(super) fn create(state: &mut State, request: &CheckpointRequest) -> OpResult
     let (now_ms, params) = (state.clock_ms(), begin.params);
     let freeze_timeout_ms = params.freeze_timeout_ms(params.on_timeout == OnTimeout::Force);
     let message = format!("{} on {}", task.id, begin.node);
-    state.put_checkpoint(Checkpoint {
+    let checkpoint = Checkpoint {
         name: name.clone(),
         subject,
         phase: CheckpointPhase::Taking,
@@ -58,8 +59,19 @@ pub(super) fn create(state: &mut State, request: &CheckpointRequest) -> OpResult
         needs: None,
         holders: BTreeSet::new(),
         deleted: false,
-    });
-    state.info(&name, "Taking", message);
+    };
+
+    // Nobody would see the refusal of a periodic checkpoint, so it is recorded as failed.
+    let is_periodic = request.origin == CheckpointOrigin::Policy && !checkpoint.is_by_drain();
+    if is_periodic
+        && state.has_tenant_operator(name.namespace())
+        && let Err(refusal) = check_artifact_room(state, name.namespace())
+    {
+        fail(state, checkpoint, &refusal.to_string());
+    } else {
+        state.put_checkpoint(checkpoint);
+        state.info(&name, "Taking", message);
+    }
     Ok(Reply::Checkpoint { name })
 }
 

@@ -1,5 +1,6 @@
 //! Imports and deletes container images, and tracks which nodes hold them.
 
+use crate::command::ImportedImage;
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
@@ -9,26 +10,26 @@ use dray_model::ids::NodeName;
 use dray_model::image::{self, Image};
 
 /// Records a container image imported on `node`, and points `reference` at its digest.
-pub(super) fn import(
-    state: &mut State,
-    node: &NodeName,
-    reference: &str,
-    digest: &str,
-    size_bytes: u64,
-) -> OpResult {
+pub(super) fn import(state: &mut State, imported: &ImportedImage) -> OpResult {
+    let ImportedImage { node, reference, digest, .. } = imported;
     state.require_node(node)?;
-    if state.images().get(reference).is_some_and(|image| image.digest != digest) {
+    if state.images().get(reference).is_some_and(|image| image.digest != *digest) {
         untag(state, reference);
     }
+
     let pinned = image::pinned(reference, digest);
-    let mut holders = state.image(&pinned).map(|image| image.holders.clone()).unwrap_or_default();
+    let known = state.image(&pinned);
+    let pulled_for = known.map_or(&imported.pulled_for, |image| &image.pulled_for).clone();
+    let mut holders = known.map(|image| image.holders.clone()).unwrap_or_default();
     holders.insert(node.clone());
+
     // The image is tagged again, so drop its digest-pinned record.
     state.remove_image(&pinned);
     state.put_image(Image {
         reference: reference.to_owned(),
         digest: digest.to_owned(),
-        size_bytes,
+        size_bytes: imported.size_bytes,
+        pulled_for,
         holders,
         imported_ms: state.clock_ms(),
     });

@@ -273,7 +273,7 @@ fn choose_target<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::Op;
+    use crate::command::{ImportedImage, Op};
     use crate::testing;
 
     #[test]
@@ -285,12 +285,13 @@ mod tests {
         for (task, node) in tasks.iter().zip(nodes) {
             let spec = testing::workload_spec().into();
             for op in [
-                Op::ImportImage {
+                Op::ImportImage(ImportedImage {
                     node: node.clone(),
                     reference: "web:1".into(),
                     digest: "sha256:a".into(),
                     size_bytes: 1,
-                },
+                    pulled_for: None,
+                }),
                 Op::ApplyWorkload { name: task.workload.clone(), labels: [].into(), spec },
                 Op::CreateTask { workload: task.workload.clone(), slot: 0 },
                 Op::Place { task: task.clone(), node },

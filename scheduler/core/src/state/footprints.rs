@@ -1,4 +1,4 @@
-//! What each namespace takes of the schedulers' memory and of the cluster's addresses.
+//! What each namespace takes of the schedulers' memory, of the cluster's addresses and of the nodes' disks.
 //!
 //! An object is measured when a command changes it. The results are part of the snapshot, so all schedulers agree on
 //! them. A workload counts with all that it can come to have by itself, so the planner needs no checks.
@@ -16,6 +16,8 @@ use crate::outcome::Change;
 
 /// What a record takes besides its spec or its values.
 const RECORD_BYTES: u64 = 1024;
+/// The least that an image counts as. Every node's assignment considers every image, so their number needs a bound too.
+const IMAGE_BYTES_MIN: u64 = 64 << 20;
 
 /// What an object or a namespace takes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,6 +92,22 @@ impl State {
 
     pub fn cluster_footprint(&self) -> Footprint {
         self.tables.footprints.cluster
+    }
+
+    /// Returns the size of a namespace's checkpoint files, and of the images that its operators have pulled.
+    pub fn artifact_bytes(&self, name: &str) -> u64 {
+        let checkpoints = self
+            .checkpoints()
+            .values()
+            .filter(|checkpoint| checkpoint.name.namespace() == name)
+            .filter_map(|checkpoint| Some(checkpoint.file.as_ref()?.size_bytes));
+        let images = self
+            .images()
+            .values()
+            .filter(|image| image.pulled_for.as_deref() == Some(name))
+            .map(|image| image.size_bytes.max(IMAGE_BYTES_MIN));
+
+        checkpoints.chain(images).fold(0, u64::saturating_add)
     }
 
     fn workload_footprint(&self, name: &WorkloadName) -> Footprint {

@@ -60,7 +60,7 @@ impl State {
     }
 
     /// Whether a tenant may change the workloads of a namespace.
-    pub(crate) fn has_tenant_operator(&self, namespace: &str) -> bool {
+    pub fn has_tenant_operator(&self, namespace: &str) -> bool {
         let mut users = self.objects().values().filter_map(|object| object.definition.spec.as_user());
         users.any(|user| user.is_tenant() && user.grants(Role::Operator, Some(namespace)))
     }

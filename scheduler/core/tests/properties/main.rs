@@ -19,7 +19,7 @@ use proptest::test_runner::FileFailurePersistence;
 use scheduler_core::apply::is_redundant;
 use scheduler_core::balance::{RebalanceTrigger, balance};
 use scheduler_core::codec::{decode_state, encode_state};
-use scheduler_core::command::{CheckpointRequest, NodeReport};
+use scheduler_core::command::{CheckpointRequest, ImportedImage, NodeReport};
 use scheduler_core::plan::PlannerConfig;
 use scheduler_core::{Command, Op, Refusal, Reply, State, apply, assignment, plan};
 use std::collections::{BTreeMap, BTreeSet};
@@ -266,7 +266,13 @@ fn spec(workload: u8, replicas: u32, memory_mib: u64, never: bool, wait: bool) -
 
 fn import(number: u8, digest: u8) -> Op {
     let digest = format!("sha256:{digest}");
-    Op::ImportImage { node: node(number), reference: "redis:7".into(), digest, size_bytes: 1 }
+    Op::ImportImage(ImportedImage {
+        node: node(number),
+        reference: "redis:7".into(),
+        digest,
+        size_bytes: 1,
+        pulled_for: None,
+    })
 }
 
 fn report_op(

@@ -20,7 +20,7 @@ use dray_model::spec::{Labels, MigrationOverrides, WorkloadSpec};
 use dray_model::task::{Exit, Migratability};
 use dray_model::{CpuFeatures, CpuMillis, DesiredState, MemoryBytes, TaskPhase};
 use scheduler_core::apply::apply_noop;
-use scheduler_core::command::{CheckpointRequest, ImportedCheckpoint, NodeReport};
+use scheduler_core::command::{CheckpointRequest, ImportedCheckpoint, ImportedImage, NodeReport};
 use scheduler_core::place::{ClusterSnapshot, choose_targets, plan_drain};
 use scheduler_core::plan::PlannerConfig;
 use scheduler_core::{Change, Command, Op, Refusal, Reply, State, apply, assignment, plan};
@@ -247,12 +247,13 @@ impl Bench {
             "migrate" => self.migrate(args),
             "reserve" => self.reserve(args),
             "abort" => Op::AbortMigration { id: args.at(1).parse().unwrap(), failure: args.rest(2) },
-            "import" => Op::ImportImage {
+            "import" => Op::ImportImage(ImportedImage {
                 node: name(args.at(1)),
                 reference: args.at(2).into(),
                 digest: args.at(3).into(),
                 size_bytes: 1,
-            },
+                pulled_for: None,
+            }),
             "unimport" => Op::DeleteImage { reference: args.at(1).into() },
             "checkpoint" => Op::CreateCheckpoint(CheckpointRequest {
                 task: args.at(1).parse().unwrap(),

@@ -125,6 +125,7 @@ fn tenant_is_confined() -> Result<()> {
         isolation_keeps_others_out(cluster)?;
         stalled_reader_blocks_nobody(cluster, &tenant)?;
         pulls_reveal_nothing(cluster, &tenant)?;
+        artifacts_are_bounded(cluster, &tenant)?;
         console_link_is_no_admin(cluster)?;
         unread_responses_are_bounded(cluster)?;
         ports_are_checked(cluster, &tenant)
@@ -178,6 +179,24 @@ fn pulls_reveal_nothing(cluster: &Cluster, tenant: &User<'_>) -> Result<()> {
     let error = tenant.refused(&web("probe.team", 0, &json!({"image": image})), "manifest unknown")?;
     ensure!(!error.contains("hidden-1"), "{error}");
     Ok(())
+}
+
+fn artifacts_are_bounded(cluster: &Cluster, tenant: &User<'_>) -> Result<()> {
+    const RULE: &str = "maxArtifactSize: 1Ki";
+    put_namespace(cluster, "team", &json!({"policy": {"maxArtifactSize": "1Ki"}}))?;
+
+    let checkpoint = ["checkpoint", "create", "web-0.team", "--leave-running"];
+    tenant.ctl(&checkpoint, "")?;
+    let error = tenant.ctl(&checkpoint, "").err().context("a second checkpoint was taken")?;
+    ensure!(format!("{error:#}").contains(RULE), "{error:#}");
+    tenant.refused(&web("probe.team", 0, &json!({"image": "localhost/x"})), RULE)?;
+
+    let mut periodic = web("web.team", 1, &json!({}));
+    periodic["spec"]["checkpoint"] = json!({"interval": "10s"});
+    tenant.apply(&periodic)?;
+    cluster.wait_for_output(&["get", "events", "-n", "team"], RULE)?;
+
+    tenant.apply(&web("web.team", 1, &json!({}))).map(drop)
 }
 
 fn console_link_is_no_admin(cluster: &Cluster) -> Result<()> {

@@ -2,7 +2,7 @@
 
 use dray_model::object::{ObjectDefinition, ObjectSpec};
 use dray_model::spec::Labels;
-use scheduler_core::command::Op;
+use scheduler_core::command::{ImportedImage, Op};
 use serde_json::{Value, json};
 
 use crate::node::name;
@@ -20,12 +20,13 @@ pub(super) fn initial(rng: &mut SimRng) -> Vec<Op> {
 
     vec![
         // The image's only holder may have been deleted.
-        Op::ImportImage {
+        Op::ImportImage(ImportedImage {
             node: name(1),
             reference: "app:1".into(),
             digest: "sha256:a".into(),
             size_bytes: 1,
-        },
+            pulled_for: None,
+        }),
         Op::DeleteWorkload { name: workload("web"), volumes: true },
         Op::DeleteWorkload { name: workload("db"), volumes: true },
         Op::PutObject(Box::new(ObjectDefinition { name: "lan".into(), labels: Labels::new(), spec })),

@@ -71,6 +71,22 @@ pub(super) fn check_footprint(
     Err(Refusal::PolicyDenied { violations: vec![violation] })
 }
 
+/// Refuses another image or checkpoint for a namespace that has `used_bytes` of them, if that is its limit.
+pub(super) fn check_artifacts(
+    namespace: &str,
+    policy: &NamespacePolicy,
+    used_bytes: u64,
+) -> Result<(), Refusal> {
+    if used_bytes < policy.max_artifact_size.0 {
+        return Ok(());
+    }
+
+    let subject = format!("more than its {}Mi of checkpoints and pulled images", used_bytes >> 20);
+    let denial = denial(namespace, &subject, &format!("maxArtifactSize: {}", policy.max_artifact_size));
+    let problem = format!("{denial}, or delete unused images with `clusterctl image prune`");
+    Err(Refusal::PolicyDenied { violations: vec![Violation { field: "namespace".into(), problem }] })
+}
+
 fn denial(namespace: &str, subject: &str, rule: &str) -> String {
     format!(
         "the policy of namespace {namespace} doesn't allow {subject} (`{rule}`); an operator of the whole cluster can \

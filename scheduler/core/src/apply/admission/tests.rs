@@ -9,6 +9,7 @@ use dray_model::update::{Rollout, TaskFailure};
 use dray_model::{Workload, WorkloadName};
 use serde_json::{Value, json};
 
+use crate::command::ImportedImage;
 use crate::{Command, Op, State};
 
 const ADMIN: Option<&str> = None;
@@ -108,6 +109,32 @@ fn objects_are_counted() {
 
     run(&mut state, TENANT, apply("a.team", &json!({}))).unwrap();
     assert_refused(&mut state, apply("b.team", &json!({})), "maxObjects: 1");
+}
+
+#[test]
+fn pulled_images_are_counted_until_their_nodes_drop_them() {
+    let policy =
+        NamespacePolicy { max_artifact_size: "128Mi".parse().unwrap(), ..NamespacePolicy::RESTRICTED };
+    let mut state = crate::testing::cluster(1);
+    run(&mut state, ADMIN, put_team(NamespaceSpec { policy, ..NamespaceSpec::default() })).unwrap();
+
+    // The second image takes the tag of the first.
+    run(&mut state, TENANT, pull_for_team("sha256:1")).unwrap();
+    run(&mut state, TENANT, pull_for_team("sha256:2")).unwrap();
+    assert_refused(&mut state, pull_for_team("sha256:3"), "maxArtifactSize: 128Mi");
+
+    state.set_holder("app:1@sha256:1", &"node-1".parse().unwrap(), false);
+    run(&mut state, TENANT, pull_for_team("sha256:3")).unwrap();
+}
+
+fn pull_for_team(digest: &str) -> Op {
+    Op::ImportImage(ImportedImage {
+        node: "node-1".parse().unwrap(),
+        reference: "app:1".into(),
+        digest: digest.into(),
+        size_bytes: 1,
+        pulled_for: Some("team".into()),
+    })
 }
 
 #[test]

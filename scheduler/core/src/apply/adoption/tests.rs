@@ -2,7 +2,7 @@
 //! covers migrations and faults.
 
 use crate::apply::plan_record_held_node;
-use crate::command::{NodeReport, Op};
+use crate::command::{ImportedImage, NodeReport, Op};
 use crate::outcome::Reply;
 use crate::plan::{PlannerConfig, plan};
 use crate::refusal::Refusal;
@@ -22,7 +22,10 @@ fn start() -> State {
     let mut state = cluster(2);
     *state.identity_mut() = ClusterIdentity::new(ClusterId(1));
     let (node, reference, digest) = (node(1), "app:1".into(), "sha256:a".into());
-    submit(&mut state, Op::ImportImage { node, reference, digest, size_bytes: 1 });
+    submit(
+        &mut state,
+        Op::ImportImage(ImportedImage { node, reference, digest, size_bytes: 1, pulled_for: None }),
+    );
     state
 }
 

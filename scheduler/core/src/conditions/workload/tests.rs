@@ -1,7 +1,7 @@
 //! Tables for a service's `Ready` condition. The golden script `conditions.txt` covers jobs and rollbacks.
 
 use super::*;
-use crate::command::Op;
+use crate::command::{ImportedImage, Op};
 use crate::testing::{cluster, run};
 use dray_model::TaskPhase::{self, BackOff, Exited, Failed, Pending, Preparing, Running, Stopped, Stopping};
 use dray_model::task::{ContainerStatus, Exit};
@@ -24,7 +24,17 @@ fn with_tasks(tasks: &[(u64, TaskPhase)]) -> State {
     let mut state = cluster(1);
     let node: dray_model::NodeName = "node-1".parse().unwrap();
     let (reference, digest) = ("web:1".into(), "sha256:a".into());
-    run(&mut state, Op::ImportImage { node: node.clone(), reference, digest, size_bytes: 1 }).unwrap();
+    run(
+        &mut state,
+        Op::ImportImage(ImportedImage {
+            node: node.clone(),
+            reference,
+            digest,
+            size_bytes: 1,
+            pulled_for: None,
+        }),
+    )
+    .unwrap();
     let containers = serde_json::json!([{"name": "main", "image": "web:1"}]);
     let template = serde_json::json!({"containers": containers, "terminationGracePeriod": "1s"});
     let spec = serde_json::json!({"kind": "service", "replicas": 3, "template": template});
