@@ -99,31 +99,38 @@ fn fills_link(state: &State, slot: &TimeSlot<'_>) -> bool {
     slot.is_large() && migration.is_some_and(|running| running.params.bandwidth_bytes_per_s.is_none())
 }
 
-/// Aborts the users' migrations off a node that has a deadline, which they know nothing of. The drain starts its own.
+/// Aborts the users' migrations that hold up a node's drain, which then starts its own.
 fn plan_takeovers(state: &State, node: &Node, plan: &mut Plan) {
-    let Some(deadline) = node.drain_deadline else { return };
+    for migration in outgoing(state, &node.name).filter(|migration| holds_up_drain(state, node, migration)) {
+        let why = if node.drain_deadline.is_some() { "has a deadline" } else { "isn't throttled" };
+        let failure = format!("the drain of {} {why}, and migrates the task itself", node.name);
+        plan.push_for(
+            &migration.task,
+            Op::AbortMigration { id: migration.id, failure },
+            format!("a drain {why}"),
+        );
+    }
+}
 
-    for migration in outgoing(state, &node.name) {
-        // A later request is the user's way to move a task that the drain can't. It stays, unless it is slower.
-        let is_earlier =
-            migration.history.first().is_some_and(|requested| requested.at_ms <= node.draining_since_ms);
-        let own_limit = state.workload(&migration.task.workload).and_then(|one| one.spec.migration.bandwidth);
-        let is_slower = migration.params.bandwidth_bytes_per_s.unwrap_or(u64::MAX)
-            < own_limit.map_or(u64::MAX, |limit| limit.0);
-        let may_be_late = migration.phase < MigrationPhase::Frozen
-            && migration.deadline_ms.is_none_or(|end_ms| end_ms > deadline.at_ms);
+fn holds_up_drain(state: &State, node: &Node, migration: &Migration) -> bool {
+    if MigrationTrigger::of(migration) != MigrationTrigger::User || migration.phase >= MigrationPhase::Frozen
+    {
+        return false;
+    }
 
-        if MigrationTrigger::of(migration) == MigrationTrigger::User
-            && (is_earlier || is_slower)
-            && may_be_late
-        {
-            let failure = format!("the drain of {} has a deadline, and migrates the task itself", node.name);
-            plan.push_for(
-                &migration.task,
-                Op::AbortMigration { id: migration.id, failure },
-                "a drain has a deadline",
-            );
+    // A later request is the user's way to move a task that the drain can't.
+    let is_earlier =
+        migration.history.first().is_some_and(|requested| requested.at_ms <= node.draining_since_ms);
+    let own_limit = state.workload(&migration.task.workload).and_then(|one| one.spec.migration.bandwidth);
+    let is_slower = migration.params.bandwidth_bytes_per_s.unwrap_or(u64::MAX)
+        < own_limit.map_or(u64::MAX, |limit| limit.0);
+
+    match node.drain_deadline {
+        Some(deadline) => {
+            let may_be_late = migration.deadline_ms.is_none_or(|end_ms| end_ms > deadline.at_ms);
+            may_be_late && (is_earlier || is_slower)
         }
+        None => is_earlier && is_slower,
     }
 }
 

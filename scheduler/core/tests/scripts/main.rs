@@ -52,6 +52,7 @@ macro_rules! scripts {
 scripts!(
     operating,
     overtaking,
+    throttled_before_drain,
     quota_evasion,
     group_deadline,
     contention,
