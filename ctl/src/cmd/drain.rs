@@ -284,7 +284,7 @@ struct DrainTracker<'a> {
     /// Tasks that can't be migrated.
     blocked: BTreeSet<String>,
     /// Tasks that are running or about to run on the node.
-    on_node: BTreeSet<String>,
+    on_node: BTreeMap<String, TaskPhase>,
     /// Tasks that were running on the draining node and have since been assigned to another node, by live
     /// migration or otherwise.
     reassigned: BTreeSet<String>,
@@ -306,16 +306,19 @@ impl DrainTracker<'_> {
             WatchEvent::Updated(task)
                 if task.node == self.node && !task.pinned && !is_terminated(task.phase()) =>
             {
-                self.on_node.insert(task.name().into());
+                self.on_node.insert(task.name().into(), task.phase());
             }
             WatchEvent::Updated(task) if task.node != self.node => {
-                self.reassigned.extend(self.on_node.take(task.name()))
+                self.reassigned.extend(self.on_node.remove_entry(task.name()).map(|(name, _)| name))
             }
             WatchEvent::Updated(task) | WatchEvent::Removed(task) => {
                 self.on_node.remove(task.name());
             }
             WatchEvent::Synced => self.tasks_synced = true,
-            WatchEvent::Restarted => (self.on_node, self.tasks_synced) = (BTreeSet::new(), false),
+            WatchEvent::Restarted => {
+                self.on_node.clear();
+                self.tasks_synced = false;
+            }
         }
     }
 
@@ -355,8 +358,11 @@ impl DrainTracker<'_> {
     /// Returns the drained node's tasks that should have migrated but didn't; tasks known to be unmigratable
     /// are excluded. The task watch may lag, so tasks that still appear to be on the node count too.
     fn unmigrated(&self) -> Vec<String> {
-        let all = self.reassigned.union(&self.on_node);
-        all.filter(|task| !self.migrated.contains(*task) && !self.blocked.contains(*task)).cloned().collect()
+        let all: BTreeSet<_> = self.reassigned.iter().chain(self.on_node.keys()).collect();
+        all.into_iter()
+            .filter(|task| !self.migrated.contains(*task) && !self.blocked.contains(*task))
+            .cloned()
+            .collect()
     }
 
     fn is_synced(&self) -> bool {
@@ -376,13 +382,19 @@ impl DrainTracker<'_> {
 
     /// Returns the number of tasks that are still on the draining node and can be migrated.
     fn pending_count(&self) -> usize {
-        self.on_node.difference(&self.blocked).count()
+        self.on_node.keys().filter(|task| !self.blocked.contains(*task)).count()
     }
 
     fn progress(&self) -> String {
         let left = format!("{} left to migrate from {}", self.pending_count(), self.node);
         let leaving = self.migrations.values().find(|one| one.source == self.node && !is_finished(one));
-        let Some(migration) = leaving else { return left };
+        let Some(migration) = leaving else {
+            return match self.on_node.iter().find(|(_, phase)| **phase == TaskPhase::Stopping) {
+                Some((task, _)) => format!("{left}; {task} is stopping, within its `terminationGracePeriod`"),
+                None => left,
+            };
+        };
+
         let Migration { task, target, .. } = migration;
         let name = migration.name();
         format!(
@@ -400,6 +412,15 @@ fn is_terminated(phase: TaskPhase) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn progress_names_a_stopping_task() {
+        let mut drain = DrainTracker::new("a", &[]);
+        let task = Task { node: "a".into(), phase: TaskPhase::Stopping.into(), ..Task::named("web-0") };
+        drain.task(WatchEvent::Updated(task));
+
+        assert!(drain.progress().contains("web-0 is stopping"));
+    }
 
     #[test]
     fn detects_task_reassigned_without_migration() {

@@ -6,7 +6,7 @@ use crate::place::waiting::silent_reason;
 use crate::place::{ClusterSnapshot, DrainPlan, plan_drain};
 use crate::state::State;
 use dray_model::node_probe::{NodeProbe, PROBE_FAILED};
-use dray_model::{Condition, Migration, Node};
+use dray_model::{Condition, Migration, Node, TaskPhase};
 
 pub const DRAINED: &str = "Drained";
 
@@ -54,7 +54,14 @@ fn drained(state: &State, node: &Node) -> Condition {
         Some(Migration { id, task, target, .. }) => {
             Condition::unmet(DRAINED, "Draining", format!("{left}; migrating {task} to {target} ({id})"))
         }
-        None if !leaving.is_empty() => Condition::unmet(DRAINED, "Draining", left),
+        None if !leaving.is_empty() => {
+            let stopping = state.tasks_on(name).find(|task| task.observed.phase == TaskPhase::Stopping);
+            let message = match stopping {
+                Some(task) => format!("{left}; {} is stopping, within its `terminationGracePeriod`", task.id),
+                None => left,
+            };
+            Condition::unmet(DRAINED, "Draining", message)
+        }
         None if !blocked.is_empty() => {
             Condition::failed(DRAINED, "Blocked", describe_blocked(node, &blocked))
         }
