@@ -211,7 +211,7 @@ impl<'a> Setup<'a> {
         };
         let client = Client::with_servers(token.schedulers(), &token.credentials()?)?;
         match client.call(async |channel| JoinServiceClient::new(channel).join(request.clone()).await).await {
-            Err(dray_client::CallError::Unreachable { tried }) => {
+            Err(dray_client::CallError::Unreachable { tried, .. }) => {
                 let tried: String =
                     tried.iter().map(|(address, error)| format!("\n  {address}: {error}")).collect();
                 bail!(

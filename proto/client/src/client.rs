@@ -303,10 +303,12 @@ impl RetryRound {
     fn error(self) -> CallError {
         let why = |tried: &FailedAttempt| cause(&tried.status);
         let errors = self.tried.iter().map(|tried| (tried.scheduler.clone(), why(tried))).collect();
+        let timed_out = self.tried.iter().all(|tried| tried.status.code() == Code::DeadlineExceeded);
+
         let responded = self.tried.into_iter().find(|tried| tried.reason != RetryReason::Unreachable);
         match responded {
             Some(responded) if responded.status.code() != Code::DeadlineExceeded => responded.status.into(),
-            Some(_) | None => CallError::Unreachable { tried: errors },
+            Some(_) | None => CallError::Unreachable { tried: errors, timed_out },
         }
     }
 }
@@ -351,5 +353,9 @@ mod tests {
         let error = RetryRound { number: 1, tried: vec![dead(), electing()] }.error();
         assert_eq!(error.to_string(), "no leader is known");
         assert!(RetryRound { number: 1, tried: vec![dead()] }.error().to_string().contains("a: refused"));
+
+        let slow = tried(RetryReason::Transient, Status::deadline_exceeded("request timed out"));
+        let error = RetryRound { number: 1, tried: vec![slow] }.error().to_string();
+        assert!(error.starts_with("no scheduler answered in time") && error.contains("share"), "{error}");
     }
 }

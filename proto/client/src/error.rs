@@ -3,18 +3,24 @@
 use dray_proto::status::{Reason, is_distrust, violations};
 use tonic::{Code, Status};
 
+const SLOW_ADVICE: &str = "the schedulers are unreachable or busy, or your user's other calls use up its share of \
+    their time (docs/limits.md); a write may have been applied";
+
 /// The error of a failed API request.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// No scheduler responded.
     #[error(
-        "unable to connect to any scheduler; tried:{}\n{}",
+        "{}; tried:{}\n{}",
+        if *.timed_out { "no scheduler answered in time" } else { "unable to connect to any scheduler" },
         .tried.iter().map(|(address, error)| format!("\n  {address}: {error}")).collect::<String>(),
-        advice(.tried)
+        if *.timed_out { SLOW_ADVICE.into() } else { advice(.tried) }
     )]
     Unreachable {
         /// The address of each scheduler tried, and its error.
         tried: Vec<(String, String)>,
+        /// Whether every attempt ran into its timeout.
+        timed_out: bool,
     },
     /// The cluster rejected the request.
     #[error("{}", describe(.0))]
