@@ -88,8 +88,11 @@ impl<'a> Setup<'a> {
     /// Validates the configuration that this machine would get as a node, before the cluster hears of it.
     pub(crate) async fn check_node(&self) -> Result<()> {
         let config = self.node_config(&[OUTSIDE.into()])?;
-        if self.is_first && config.get("encryption").is_some_and(|kind| kind.as_str() == Some("wireguard")) {
-            check_wireguard().await?;
+        if self.is_first {
+            check_encryption(&config).await.context(
+                "the overlay is encrypted by default on a public address; choose a private address with --address, or \
+                 accept unencrypted traffic with `--node-setting encryption=none`",
+            )?;
         }
 
         self.check(&AGENT, self.machine.node.as_ref(), &config).await
@@ -128,6 +131,10 @@ impl<'a> Setup<'a> {
         if encrypted {
             config.entry("encryption").or_insert("wireguard".into());
         }
+        check_encryption(&config)
+            .await
+            .context("this cluster encrypts its overlay; boot another kernel, and join again")?;
+
         let is_starting = self.start(&AGENT, self.machine.node.as_ref(), &config).await?;
         let scheduler_address = match (scheduler, &self.machine.scheduler) {
             (Some(new), _) => {
@@ -293,16 +300,19 @@ fn write(path: &Path, text: &str) -> Result<()> {
     readable.with_context(|| format!("failed to write {}", path.display()))
 }
 
-/// Creates a WireGuard link in a network namespace that ends with the command.
-async fn check_wireguard() -> Result<()> {
+/// If the node is to encrypt, creates a WireGuard link in a network namespace that ends with the command.
+async fn check_encryption(config: &Table) -> Result<()> {
+    if config.get("encryption").and_then(|kind| kind.as_str()) != Some("wireguard") {
+        return Ok(());
+    }
+
     let mut probe = tokio::process::Command::new("unshare");
     probe.args(["--net", "ip", "link", "add", "probe", "type", "wireguard"]);
     let output = probe.output().await.context("failed to run unshare")?;
 
     ensure!(
         output.status.success(),
-        "this kernel has no WireGuard, the default on a public address ({}); choose a private address with \
-         --address, or accept unencrypted traffic with `--node-setting encryption=none`",
+        "this kernel has no WireGuard ({})",
         String::from_utf8_lossy(&output.stderr).trim()
     );
     Ok(())
