@@ -15,7 +15,7 @@ use crate::machine::{Encryption, Machine};
 use anyhow::{Context as _, Result, anyhow, bail};
 use container_network::{FirewallRules, ServiceTable};
 use container_runtime::CgroupVersion;
-use dray_model::assignment::TaskAssignment;
+use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::catalog;
 use dray_model::ids::{InstanceId, TaskId};
 use dray_model::peer::Peer;
@@ -150,7 +150,7 @@ impl PolicyEnforcer {
                 allow_metadata: machine.config.open_metadata,
                 reserved_ports: machine.reserved_ports(&assigned.schedulers),
             };
-            let wanted = rules::rules(&assigned, &catalog, &host);
+            let wanted = compute_rules(assigned.clone(), catalog.clone(), host).await?;
             applied.migrated.extend(rules::migrated_away(&assigned));
             if applied.is_reload_due(&wanted, Instant::now()) {
                 applied.rules = self.apply_firewall(&machine, applied.rules.take(), wanted).await;
@@ -236,6 +236,15 @@ async fn sync_encryption(machine: &Machine, catalog: &catalog::Catalog) -> Resul
         machine.blocking(set).await?;
     }
     Ok(())
+}
+
+/// Takes a thread, because the catalog's size is up to the tenants, and heartbeats must not wait for it.
+async fn compute_rules(
+    assigned: Arc<Assignment>,
+    catalog: Arc<catalog::Catalog>,
+    host: rules::HostPolicy,
+) -> Result<FirewallRules> {
+    Ok(tokio::task::spawn_blocking(move || rules::rules(&assigned, &catalog, &host)).await?)
 }
 
 /// Attaches the BPF programs that translate service IPs to task IPs, seeded from the persisted workload
