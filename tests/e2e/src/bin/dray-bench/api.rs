@@ -4,6 +4,7 @@ mod connection;
 mod throughput;
 mod watchers;
 
+use crate::migrations::BenchPlan;
 use crate::report::BenchReport;
 use crate::scale::{HollowCluster, TASKS_PER_NODE};
 use anyhow::{Result, anyhow, ensure};
@@ -23,13 +24,26 @@ const PAGE_SIZES: [u32; 2] = [500, 5_000];
 const LISTS: usize = 3;
 const DRY_RUNS: u64 = 100;
 
-pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
+pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> {
     dray_proto::tls::install_crypto();
+    if plan.includes("api.small") {
+        measure_small_cluster(report)?;
+    }
+    if plan.includes("api.large") {
+        measure_large_cluster(report)?;
+    }
+    Ok(())
+}
+
+fn measure_small_cluster(report: &mut BenchReport) -> Result<()> {
     as_client(&HollowCluster::new(1)?, async |cluster, schedulers| {
         report.add_percentiles("api.dry_run.empty", &time_dry_runs(schedulers.connect(0)?).await?, &[]);
         watchers::measure(cluster, schedulers, report).await?;
         throughput::measure(schedulers, report).await
-    })?;
+    })
+}
+
+fn measure_large_cluster(report: &mut BenchReport) -> Result<()> {
     let large = HollowCluster::new(TASKS / TASKS_PER_NODE)?;
     large.run_tasks(TASKS)?;
     as_client(&large, async |_, schedulers| {

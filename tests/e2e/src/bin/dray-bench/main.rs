@@ -51,7 +51,7 @@ struct Arguments {
     #[arg(long, default_value_t = 180)]
     budget: u64,
     /// Run only benchmarks whose name contains TEXT: a migration case such as 1GiB.50MBps.1gbit, or engines, sizes,
-    /// tracked, resets, containers, replicas, full-node, drain, copies, network, ingress, pulls, scale, api, scrapes or peers
+    /// tracked, resets, containers, replicas, full-node, drain, copies, network, ingress, pulls, scale, api.small, api.large, scrapes or peers
     #[arg(long, value_name = "TEXT")]
     only: Vec<String>,
     /// Number of containers to run sequentially
@@ -127,10 +127,9 @@ fn run(arguments: &Arguments) -> Result<()> {
     if plan.includes("scale") {
         let etcd = etcd::EtcdWrites::measure();
         arguments.hollow.iter().try_for_each(|nodes| scale::measure(*nodes, &etcd, &mut report))?;
+        scale::measure_largest_workload(&etcd, &mut report)?;
     }
-    if plan.includes("api") {
-        api::measure(&mut report)?;
-    }
+    api::measure(&plan, &mut report)?;
     if plan.includes("scrapes") {
         scrapes::measure(&mut report)?;
     }

@@ -55,6 +55,26 @@ pub(crate) fn measure(nodes: u32, etcd: &EtcdWrites, report: &mut BenchReport) -
     Ok(())
 }
 
+/// Times `scale --no-wait` of a workload with 10,000 tasks, which changes the assignments of 1,000 nodes.
+pub(crate) fn measure_largest_workload(etcd: &EtcdWrites, report: &mut BenchReport) -> Result<()> {
+    const REPLICAS_MAX: u32 = 10_000;
+
+    let cluster = HollowCluster::new(REPLICAS_MAX / TASKS_PER_NODE)?;
+    cluster.apply(&[workload("large", REPLICAS_MAX - CHANGES)])?;
+
+    let mut took = Vec::new();
+    for replicas in REPLICAS_MAX - CHANGES..REPLICAS_MAX {
+        cluster.wait_until_running(replicas)?;
+
+        let started = Instant::now();
+        cluster.ctl(&["scale", "large", "--no-wait", "--replicas", &(replicas + 1).to_string()])?;
+        took.push(started.elapsed().as_secs_f64() * 1e3);
+    }
+
+    report.add_compared("scale.largest_workload.p50", "ms", median(&took), &[etcd.latency()]);
+    Ok(())
+}
+
 impl HollowCluster {
     pub(crate) fn new(nodes: u32) -> Result<HollowCluster> {
         let cluster = HollowCluster { dir: tempfile::tempdir()?, clusterctl: built_binary("clusterctl")? };
@@ -71,6 +91,10 @@ impl HollowCluster {
     pub(crate) fn run_tasks(&self, total: u32) -> Result<()> {
         let manifests = (0..WORKLOADS).map(|number| workload(&format!("w{number}"), total / WORKLOADS));
         self.apply(&manifests.collect::<Vec<_>>())?;
+        self.wait_until_running(total)
+    }
+
+    fn wait_until_running(&self, total: u32) -> Result<()> {
         let running = |workload: &Value| workload["status"]["running"].as_u64().unwrap_or_default();
         wait_for("all tasks", || Ok(count(&self.get("workloads")?, running) >= u64::from(total)))
     }
