@@ -153,6 +153,8 @@ impl Leader {
     /// Runs the load balancer once. Placement and drains use the node loads computed here until its next run.
     fn balance(&self, balancer: &mut Balancer, planning: &mut PlannerConfig) -> Vec<PlanStep> {
         let started = Instant::now();
+        // Frees the last round's loads first, which are as large as the new ones.
+        planning.loads = Arc::default();
         planning.loads = Arc::new(self.cluster.with_metrics(|state, metrics, now_ms| {
             metrics.prune(state);
             metrics.loads(state, now_ms)

@@ -5,6 +5,7 @@
 mod connections;
 mod drain;
 mod gate;
+mod reflection;
 
 use crate::api::{Api, SHORT_REQUEST_BYTES_MAX, limits};
 use crate::audit::AuditLog;
@@ -20,7 +21,6 @@ use anyhow::{Context, Result, bail};
 use axum::Router;
 use axum::middleware::{from_fn, from_fn_with_state, map_request};
 use connections::{Connections, Origin};
-use dray_proto::COMMENTED_DESCRIPTORS;
 use dray_proto::accept::{ACCEPT_RETRY_DELAY, AcceptQueues, AcceptedConnection};
 use dray_proto::tls::Credentials;
 use gate::Gate;
@@ -37,7 +37,6 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::service::{Routes, RoutesBuilder};
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
-use tonic_reflection::server::Builder as Reflection;
 
 /// Size of the TCP listen backlog.
 const LISTEN_BACKLOG: u32 = 4096;
@@ -78,7 +77,7 @@ impl Services {
         let queues = AcceptQueues { schedulers, nodes: others.clone(), others };
         let listener = listen_on(listen).with_context(|| format!("failed to listen on {listen}"))?;
         let accepting = self.credentials.clone().accept(listener, queues);
-        let mut builder = self.user_routes()?;
+        let mut builder = self.user_routes();
         let (cluster, transfers) = (|| self.cluster.clone(), || self.transfers.clone());
         let sessions = SessionService {
             cluster: cluster(),
@@ -123,7 +122,7 @@ impl Services {
         path: &Path,
         stop: CancellationToken,
     ) -> Result<impl Future<Output = ()> + Send + 'static> {
-        let (listener, router) = (bind(path)?, self.router(self.user_routes()?));
+        let (listener, router) = (bind(path)?, self.router(self.user_routes()));
         let mut connections = Connections::new(stop);
         Ok(async move {
             while let Some(accepted) = connections.until_stopped(listener.accept()).await {
@@ -140,25 +139,18 @@ impl Services {
         })
     }
 
-    /// Returns the gRPC routes for the user API, health checks and reflection.
-    fn user_routes(&self) -> Result<RoutesBuilder> {
-        let reflection = || {
-            Reflection::configure()
-                .register_encoded_file_descriptor_set(COMMENTED_DESCRIPTORS)
-                .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
-        };
+    /// Returns the gRPC routes for the user API and health checks.
+    fn user_routes(&self) -> RoutesBuilder {
         let mut builder = Routes::builder();
         let health = HealthServer::new(HealthService::from_health_reporter(self.health.clone()));
         builder.add_service(health.max_decoding_message_size(SHORT_REQUEST_BYTES_MAX));
-        builder.add_service(reflection().build_v1()?.max_decoding_message_size(SHORT_REQUEST_BYTES_MAX));
-        builder.add_service(reflection().build_v1alpha()?.max_decoding_message_size(SHORT_REQUEST_BYTES_MAX));
         let (cluster, transfers) = (self.cluster.clone(), self.transfers.clone());
         Api::new(cluster, self.credentials.clone(), transfers, self.audit.clone()).add_to(&mut builder);
-        Ok(builder)
+        builder
     }
 
     fn router(&self, grpc: RoutesBuilder) -> Router {
-        let grpc = grpc.routes().into_axum_router();
+        let grpc = reflection::add_to(grpc.routes().into_axum_router());
         let grpc = grpc.layer(map_request(limits::check_request)).layer(from_fn(gate::supervise));
         let gate = Gate::new(self.cluster.clone(), self.audit.clone());
         let api = scheduler_rest::router(grpc.into()).merge(self.metrics.clone());

@@ -235,13 +235,13 @@ impl session_service_server::SessionService for SessionService {
         let (queue, responses) = mpsc::channel(SESSION_QUEUE_LEN);
         // This can't fail: the queue is empty and its receiver is still in scope.
         let _ = queue.try_send(Ok(Message::Welcome(welcome).into()));
-        let attached = ActiveSession::new(
+        let mut attached = ActiveSession::new(
             (name, session, cluster_version),
             self.clone(),
             queue,
             Renewer::new(&certificate),
         );
-        tokio::spawn(attached.run(messages, signals));
+        tokio::spawn(async move { attached.run(&mut messages, signals).await });
 
         let responses = ReceiverStream::new(responses)
             .map_ok(|message: Box<Message>| wire::SchedulerMessage { message: Some(*message) });

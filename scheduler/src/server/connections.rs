@@ -127,7 +127,8 @@ impl Connections {
         origin: Origin,
     ) {
         let origin = Arc::new(origin);
-        let serving = run(stream, router, origin.clone(), self.stop.child_token());
+        // The future has room for its stream several times, and a TLS stream takes over a kilobyte.
+        let serving = run(Box::new(stream), router, origin.clone(), self.stop.child_token());
         if !origin.is_anonymous() {
             return drop(self.tasks.spawn(serving));
         }

@@ -91,7 +91,12 @@ impl ActiveSession {
         }
     }
 
-    pub(super) async fn run(mut self, messages: Streaming<wire::AgentMessage>, signals: SessionSignals) {
+    /// Borrows its arguments, because a future has room for each owned argument twice.
+    pub(super) async fn run(
+        &mut self,
+        messages: &mut Streaming<wire::AgentMessage>,
+        signals: SessionSignals,
+    ) {
         let ended = self.serve(messages, signals).await;
         tracing::info!(node = %self.name, reason = ended.as_ref().map(Status::message), "agent detached");
         if let Some(status) = ended {
@@ -102,7 +107,7 @@ impl ActiveSession {
 
     async fn serve(
         &mut self,
-        mut messages: Streaming<wire::AgentMessage>,
+        messages: &mut Streaming<wire::AgentMessage>,
         mut signals: SessionSignals,
     ) -> SessionEnd {
         let mut changed = true;

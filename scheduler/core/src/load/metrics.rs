@@ -25,8 +25,8 @@ const GROWTH_MAX: f32 = 0.25;
 #[derive(Debug, Clone, Default)]
 pub struct Metrics {
     nodes: BTreeMap<NodeName, LastReport>,
-    /// Each task's usage history, with the node that last reported it.
-    tasks: BTreeMap<TaskId, (NodeName, UsageHistory)>,
+    /// Each task's usage history, with the node that last reported it. Boxed, because the tree's nodes are half empty.
+    tasks: BTreeMap<TaskId, (NodeName, Box<UsageHistory>)>,
 }
 
 #[derive(Debug, Clone)]
@@ -60,13 +60,13 @@ impl Metrics {
             history
         };
         for (task, used) in usage.tasks {
-            let new = || (name.clone(), recall(remembered.tasks.remove(&task)));
+            let new = || (name.clone(), recall(remembered.tasks.remove(&task)).into());
             let (reporter, history) = self.tasks.entry(task.clone()).or_insert_with(new);
             history.record(used, is_saturated, now_ms);
             if reporter != name {
                 *reporter = name.clone();
                 history.clamp(capacity);
-                arrived.tasks.insert(task, history.clone());
+                arrived.tasks.insert(task, UsageHistory::clone(history));
             }
         }
         let mut other = self.nodes.remove(name).map_or_else(|| recall(remembered.other), |last| last.other);
@@ -99,7 +99,7 @@ impl Metrics {
         let tasks = self.recent(node, now_ms).into_iter().flat_map(|_| state.tasks_on(node));
         tasks
             .filter(|task| is_running(task))
-            .filter_map(|task| Some((&task.id, &self.tasks.get(&task.id)?.1)))
+            .filter_map(|task| Some((&task.id, self.tasks.get(&task.id)?.1.as_ref())))
     }
 
     /// Returns a node's total CPU and memory usage. `None` if the node's last usage report is stale.
