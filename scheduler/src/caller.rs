@@ -1,7 +1,8 @@
 //! The user behind one call: what the call may touch, whether it may go on, and its audit entries.
 //!
 //! A call is admitted on this scheduler's state, which may lag. [`Caller::confirm`] repeats the check after a read
-//! barrier, and every write waits for that. So nothing is changed by a call that starts after a revocation.
+//! barrier. Every write waits for that, or has the log check that its user is unchanged. So nothing is changed by a call
+//! that starts after a revocation.
 
 use crate::audit::{AuditLog, Entry, Quota};
 use crate::auth::denied;

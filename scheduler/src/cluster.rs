@@ -310,9 +310,14 @@ impl Cluster {
         request_id: String,
         by: Option<String>,
     ) -> Result<Reply, ProposeError> {
+        self.propose_command(Command { request_id: Some(request_id), by, ..Command::new(0, op) }).await
+    }
+
+    /// Like [`Cluster::propose`]. The command must have a request ID, because it may be sent again.
+    pub async fn propose_command(&self, command: Command) -> Result<Reply, ProposeError> {
         self.handle.cluster_id().ok_or(ProposeError::Uninitialized)?;
-        self.check_cluster_version(&op).await?;
-        let command = Command { now_ms: 0, request_id: Some(request_id), op, by };
+        self.check_cluster_version(&command.op).await?;
+
         let deadline = Instant::now() + LEADER_RETRY_TIMEOUT;
         retry_proposal(deadline, || self.attempt(&command)).await
     }

@@ -49,7 +49,7 @@ pub use namespaces::check_open as check_namespace;
 pub use spec_diff::changed_object_fields;
 pub use unknown_volumes::plan_record_volumes;
 
-use crate::command::{Command, NodeReport, Op};
+use crate::command::{Command, NodeReport, Op, Precondition};
 use crate::hash::digest_of;
 use crate::outcome::{Change, OpResult, Outcome, Reply};
 use crate::place::TargetSelection;
@@ -62,7 +62,7 @@ pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
     state.set_user(command.by.clone());
     let result = match &command.request_id {
         Some(id) => apply_once(state, id, command),
-        None => admission::admit(state, &command.op, apply_op),
+        None => apply_command(state, command),
     };
     state.set_user(None);
     // A report, a lost node, an expired lease and a failover can each make a task vacant.
@@ -108,16 +108,28 @@ pub fn apply_noop(state: &mut State, index: u64) {
     state.begin(index, 0);
 }
 
-fn apply_once(state: &mut State, id: &str, Command { op, by, .. }: &Command) -> OpResult {
+fn apply_once(state: &mut State, id: &str, command: &Command) -> OpResult {
+    let Command { op, by, .. } = command;
     let digest = digest_of(&op.without_choices());
     if let Some(reply) = state.requests_mut().look_up(id, digest)? {
         return Ok(reply.clone());
     }
-    let reply = admission::admit(state, op, apply_op)?;
+
+    let reply = apply_command(state, command)?;
     let request =
         AppliedRequest { id, user: by.as_deref().unwrap_or_default(), index: state.applied(), digest };
     state.requests_mut().remember(request, reply.clone());
     Ok(reply)
+}
+
+fn apply_command(state: &mut State, command: &Command) -> OpResult {
+    if let Some(expected) = &command.precondition
+        && *expected != Precondition::of(state, command.by.as_deref(), &expected.workload)
+    {
+        return Err(stale(format!("workload {} and the requesting user are unchanged", expected.workload)));
+    }
+
+    admission::admit(state, &command.op, apply_op)
 }
 
 /// Applies a batch of independent operations. Refused operations have no effect and are skipped.

@@ -1,9 +1,10 @@
 //! The commands that change the cluster state. Each command is one Raft log entry and contains everything
 //! needed to apply it, including the leader's time.
 
+use crate::hash::digest_of;
 use crate::membership::MembershipChange;
 use crate::outcome::{BlockedTask, Change};
-use crate::state::HeldNode;
+use crate::state::{HeldNode, State};
 use crate::trust::TrustChange;
 use crate::version::ClusterVersion;
 use dray_model::assignment::{CheckpointReport, ImageReport, MigrationReport, ReplicaReport, TaskReport};
@@ -45,12 +46,31 @@ pub struct Command {
     /// The requesting user. `None` for commands from the cluster itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<String>,
+    /// Set by a scheduler that has checked the command against a state which may have been outdated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub precondition: Option<Precondition>,
+}
+
+/// The versions of a workload and of the requesting user. A command is refused if either has changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Precondition {
+    pub(crate) workload: WorkloadName,
+    digest: u64,
+}
+
+impl Precondition {
+    /// Returns a precondition that holds until the workload's spec, or the user's roles or tokens change.
+    pub fn of(state: &State, user: Option<&str>, name: &WorkloadName) -> Precondition {
+        let user = user.and_then(|user| state.user_named(user));
+        let etag = state.workload(name).map(|workload| &workload.etag);
+        Precondition { workload: name.clone(), digest: digest_of(&(user, etag)) }
+    }
 }
 
 impl Command {
     /// Creates a command without an idempotency key or a user.
     pub fn new(now_ms: u64, op: Op) -> Command {
-        Command { now_ms, request_id: None, op, by: None }
+        Command { now_ms, request_id: None, op, by: None, precondition: None }
     }
 }
 

@@ -57,21 +57,30 @@ impl<B, S: Service<http::Request<B>, Response = http::Response<Body>>> Service<h
 impl Api {
     /// Checks that the caller still has access, and may make this call about `objects`. Then audits the call.
     pub(super) async fn authorize(&self, objects: &[String], detail: &str) -> Result<(), Status> {
-        let Some(caller) = &self.caller else { return Ok(()) };
-        if caller.is_confirmed() {
-            caller.recheck()?
-        } else {
-            self.read_barrier().await?
+        self.confirm_caller().await?;
+        self.authorize_locally(objects, detail).await
+    }
+
+    /// Passes a read barrier, which checks that the caller still has access, unless the call has passed one.
+    pub(super) async fn confirm_caller(&self) -> Result<(), Status> {
+        if self.caller.iter().any(|caller| !caller.is_confirmed()) {
+            self.read_barrier().await?;
         }
+        Ok(())
+    }
+
+    /// Like [`Api::authorize`], by this scheduler's state, which may lack a revocation.
+    pub(super) async fn authorize_locally(&self, objects: &[String], detail: &str) -> Result<(), Status> {
+        let Some(caller) = &self.caller else { return Ok(()) };
+
+        caller.recheck()?;
         objects.iter().try_for_each(|object| self.check_object(object))?;
         caller.audit(objects, detail).await
     }
 
     /// Like [`Api::authorize`], for a call about the whole cluster that must work without a leader.
     pub(super) async fn audit_without_leader(&self, validate_only: bool) -> Result<(), Status> {
-        let Some(caller) = &self.caller else { return Ok(()) };
-        caller.recheck()?;
-        caller.audit(&[], super::WriteOptions::idempotent(validate_only).detail()).await
+        self.authorize_locally(&[], super::WriteOptions::idempotent(validate_only).detail()).await
     }
 
     /// Like [`Api::authorize`], and also records an event, which the object's other users can see.

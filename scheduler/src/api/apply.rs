@@ -16,13 +16,14 @@ use dray_model::WorkloadName;
 use dray_model::image::PullPolicy;
 use dray_model::object::user::Role;
 use dray_model::secret::{PutMode, SecretKind};
+use dray_model::spec::Container;
 use dray_model::validate::Violation;
 use dray_proto::convert::ValidationError;
 use dray_proto::status::{Reason, violations};
 use dray_proto::v1 as wire;
 use futures::{StreamExt, stream};
 use scheduler_core::apply::changed_object_fields;
-use scheduler_core::command::SecretWrite;
+use scheduler_core::command::{Precondition, SecretWrite};
 use scheduler_core::{Change, Op, Refusal, Reply, State, WorkloadChange};
 use std::collections::BTreeSet;
 use tonic::{Code, Request, Status};
@@ -112,9 +113,40 @@ impl Api {
     ) -> Result<(State, Applied), Status> {
         let bytes = definition.encoded_len() as u64;
         let items = self.compute(bytes, || Origin::Single.check(vec![definition], None)).await??;
+        if let Some(applied) = self.try_update_without_barrier(&items[0], &options).await? {
+            return Ok(applied);
+        }
+
         self.authorize_items(&items, &options).await?;
         let (state, mut results) = self.apply_all(&items, &Origin::Single, options, None).await?;
         Ok((state, results.pop().ok_or_else(|| Status::internal("the document has no result"))?))
+    }
+
+    /// Updates a workload in one round of Raft instead of two, if its containers stay the same, so that no node is asked.
+    /// Returns `None`, and changes nothing, for other documents and for refusals, which may be due to an outdated state.
+    async fn try_update_without_barrier(
+        &self,
+        item: &Item,
+        options: &ApplyOptions,
+    ) -> Result<Option<(State, Applied)>, Status> {
+        let before = self.stale_snapshot();
+        let Some(workload) = item.workload() else { return Ok(None) };
+        if options.write.validate_only || needs_nodes(&before, workload) {
+            return Ok(None);
+        }
+
+        // The snapshot is older than this check, so any revocation that the check misses breaks the precondition.
+        self.authorize_locally(&[item.change().to_string()], "").await?;
+        let precondition = Precondition::of(&before, self.user().as_deref(), &workload.name);
+        options.write.check()?;
+
+        // A retry may take the other path, and must be the same operation.
+        let op = Op::Transaction { steps: vec![self.step(item, options)?] };
+        let written = self.write_checked(&before, op, options.write.clone(), Some(precondition)).await?;
+        let Ok((state, Reply::Transaction { mut replies })) = written else { return Ok(None) };
+
+        let applied = self.result((&before, &state), item, replies.remove(0), Vec::new())?;
+        Ok(Some((state, applied)))
     }
 
     /// A declarative object needs the right of its own `Put` call.
@@ -168,7 +200,7 @@ impl Api {
                 warnings[i].extend(assume_pulled(&mut before, &workload.spec.template));
             }
         }
-        let written = self.write_checked(&before, op, options.write).await?;
+        let written = self.write_checked(&before, op, options.write, None).await?;
         let (state, reply) = written.map_err(|refusal| origin.write_error(refusal, &order))?;
         let Reply::Transaction { replies } = reply else {
             return Err(Status::internal("the transaction has no replies"));
@@ -208,8 +240,8 @@ impl Api {
         let (state, mut done) = (self.stale_snapshot(), Vec::new());
         for (i, CheckedWorkload { name, spec, .. }) in workloads(items) {
             for (position, container) in spec.template.containers.iter().enumerate() {
-                let wanted @ (image, policy) = (&container.image, container.image_pull_policy);
-                if done.contains(&wanted) || (policy != PullPolicy::Always && state.image(image).is_some()) {
+                let wanted @ (image, _) = (&container.image, container.image_pull_policy);
+                if done.contains(&wanted) || !needs_pull(&state, container) {
                     continue;
                 }
                 let field = || format!("{}.image", spec.template.container_path(position));
@@ -335,6 +367,19 @@ impl Item {
     fn workload(&self) -> Option<&CheckedWorkload> {
         if let Checked::Workload(workload) = &self.object { Some(workload) } else { None }
     }
+}
+
+/// Whether applying a workload may have a node pull an image, or check a container or a port.
+fn needs_nodes(state: &State, workload: &CheckedWorkload) -> bool {
+    let containers = &workload.spec.template.containers;
+    let is_unchanged =
+        state.workload(&workload.name).is_some_and(|old| old.spec.template.containers == *containers);
+
+    !is_unchanged || containers.iter().any(|container| needs_pull(state, container))
+}
+
+fn needs_pull(state: &State, container: &Container) -> bool {
+    container.image_pull_policy == PullPolicy::Always || state.image(&container.image).is_none()
 }
 
 fn workloads(items: &[Item]) -> impl Iterator<Item = (usize, &CheckedWorkload)> {

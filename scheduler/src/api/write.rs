@@ -2,6 +2,7 @@
 //! ends there.
 
 use dray_model::limits::{COMMAND_BYTES_MAX, stored_bytes};
+use scheduler_core::command::Precondition;
 use scheduler_core::{Command, Op, Refusal, Reply, State};
 use tonic::Status;
 
@@ -22,16 +23,17 @@ impl Api {
     pub(super) async fn write(&self, op: Op, options: WriteOptions) -> Result<(State, Reply), Status> {
         options.check()?;
         self.authorize(&objects_of(&op), options.detail()).await?;
-        self.write_checked(&self.stale_snapshot(), op, options).await?.map_err(refusal_status)
+        self.write_checked(&self.stale_snapshot(), op, options, None).await?.map_err(refusal_status)
     }
 
     /// Like [`Api::write`], for a caller that has checked the options, has authorized the write, and inspects a
-    /// refusal. Authorizing has passed a read barrier, so `before` needs no other.
+    /// refusal. `before` must be from after a read barrier, unless a precondition makes up for that.
     pub(super) async fn write_checked(
         &self,
         before: &State,
         op: Op,
         options: WriteOptions,
+        precondition: Option<Precondition>,
     ) -> Result<Written, Status> {
         // A user can't use up the request IDs of others.
         let request_id = match self.user() {
@@ -39,6 +41,10 @@ impl Api {
             _ => self.cluster.new_request_id(),
         };
         let is_retry = before.has_applied(&request_id) && !options.validate_only;
+        if is_retry {
+            // This scheduler answers a retry alone, so the log checks no precondition.
+            self.confirm_caller().await?;
+        }
 
         let bytes = stored_bytes(&op);
         if bytes > COMMAND_BYTES_MAX {
@@ -46,16 +52,22 @@ impl Api {
         }
 
         let now_ms = self.cluster.handle().now_ms(before);
-        let command =
-            Command { now_ms, request_id: is_retry.then(|| request_id.clone()), op, by: self.user() };
-        let (op, rehearsed) = self.rehearse(before, command, bytes).await?;
+        let command = Command {
+            now_ms,
+            request_id: is_retry.then(|| request_id.clone()),
+            op,
+            by: self.user(),
+            precondition: None,
+        };
+        let (command, rehearsed) = self.rehearse(before, command, bytes).await?;
         if options.validate_only || is_retry || rehearsed.is_err() {
             return Ok(rehearsed);
         }
         drop(rehearsed);
 
         self.charge(WRITE_COST + cost_of_bytes(bytes, MIB_COST)).await;
-        match self.cluster.propose(op, request_id, self.user()).await {
+        let command = Command { request_id: Some(request_id), precondition, ..command };
+        match self.cluster.propose_command(command).await {
             Ok(reply) => Ok(Ok((self.stale_snapshot(), reply))),
             Err(ProposeError::Refused(refusal)) => Ok(Err(*refusal)),
             Err(error) => Err(error.into()),
@@ -63,16 +75,21 @@ impl Api {
     }
 
     /// Applies a command to a copy of the state, and asks the nodes about the ports that it would publish.
-    async fn rehearse(&self, before: &State, command: Command, bytes: u64) -> Result<(Op, Written), Status> {
+    async fn rehearse(
+        &self,
+        before: &State,
+        command: Command,
+        bytes: u64,
+    ) -> Result<(Command, Written), Status> {
         let mut after = before.clone();
         let index = before.applied() + 1;
-        let applying = self
-            .compute(bytes, move || (scheduler_core::apply(&mut after, index, &command), after, command.op));
-        let (outcome, after, op) = applying.await?;
+        let applying =
+            self.compute(bytes, move || (scheduler_core::apply(&mut after, index, &command), after, command));
+        let (outcome, after, command) = applying.await?;
 
         let refusals = self.check_ports(before, &after, &outcome.changes).await;
-        let result = scheduler_core::apply::blame(&op, refusals).and(outcome.result);
-        Ok((op, result.map(|reply| (after, reply))))
+        let result = scheduler_core::apply::blame(&command.op, refusals).and(outcome.result);
+        Ok((command, result.map(|reply| (after, reply))))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of roles, tokens, revocation and the audit log.
 
 use crate::access::{JSON, send};
+use crate::calls::live_node;
 use crate::lab::{TEST_TIMEOUT, TestCluster, get, list, names, until, workload, workload_names};
 use dray_api::access::{self, Right};
 use dray_api::route::{self, Route};
@@ -238,10 +239,14 @@ async fn revocation_ends_open_calls() {
 #[tokio::test(flavor = "multi_thread")]
 async fn scheduler_that_missed_a_revocation_accepts_no_write() {
     let mut lab = TestCluster::start();
+    live_node(&lab, "node-1").await;
     let lagging = lab.follower().await;
     let ann = user_with(&lab, "ann", &["admin"], lagging).await;
     // A scheduler persists that an entry is committed along with a later entry.
-    WorkloadServiceClient::new(ann.clone()).apply_workload(workload("db", 0)).await.unwrap();
+    let mut workloads = WorkloadServiceClient::new(ann.clone());
+    for name in ["db", "later"] {
+        workloads.apply_workload(workload(name, 0)).await.unwrap();
+    }
     lab.kill(lagging);
     let delete = wire::DeleteUserRequest { name: "ann".into(), ..Default::default() };
     UserServiceClient::new(lab.admin(lab.leader().await)).delete_user(delete).await.unwrap();
@@ -255,11 +260,17 @@ async fn scheduler_that_missed_a_revocation_accepts_no_write() {
     })
     .await;
     let request = wire::CreateTokenRequest { name: "admin".into(), ..Default::default() };
-    let (created, ()) = tokio::join!(users.create_token(request), async {
+    // This update passes no read barrier.
+    let update = workloads.apply_workload(workload("db", 1));
+    let (created, updated, ()) = tokio::join!(users.create_token(request), update, async {
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
         others.iter().for_each(|id| lab.signal(*id, "CONT"));
     });
     created.unwrap_err();
+    updated.unwrap_err();
+
+    let db = get::<wire::Workload>(lab.admin(lab.leader().await), "db").await.unwrap();
+    assert_eq!(db.spec.unwrap().replicas, Some(0));
     let admin = get::<wire::User>(lab.admin(lab.leader().await), "admin").await.unwrap();
     assert_eq!(admin.status.unwrap().tokens, []);
 }

@@ -161,7 +161,10 @@ impl User {
         for (node, order) in self.to_delete.clone() {
             let op = Op::DeleteNode { node: name(node), force: true };
             let request_id = Some(format!("delete-{node}-{order}"));
-            let number = self.send_request(Some(Command { now_ms: 0, request_id, op, by: None }), fabric);
+            let number = self.send_request(
+                Some(Command { now_ms: 0, request_id, op, by: None, precondition: None }),
+                fabric,
+            );
             self.deleting.insert(number, node);
         }
     }
@@ -265,7 +268,13 @@ impl User {
         labels.insert("count".into(), count.to_string());
         let name = workload("counter");
         let op = Op::ApplyWorkload { name, labels, spec: Box::new(spec(0, 0, "restart")) };
-        let command = Command { now_ms: 0, request_id: Some(format!("counter-{count}")), op, by: None };
+        let command = Command {
+            now_ms: 0,
+            request_id: Some(format!("counter-{count}")),
+            op,
+            by: None,
+            precondition: None,
+        };
         let number = self.send_request(Some(command), fabric);
         self.writing = Some((number, fabric.now_ms));
     }
@@ -277,7 +286,7 @@ impl User {
 
     fn submit_as(&mut self, by: Option<String>, op: Op, fabric: &mut Fabric) {
         let request_id = Some(format!("order-{}", self.number));
-        self.send_request(Some(Command { now_ms: 0, request_id, op, by }), fabric);
+        self.send_request(Some(Command { now_ms: 0, request_id, op, by, precondition: None }), fabric);
     }
 
     fn send_request(&mut self, command: Option<Command>, fabric: &mut Fabric) -> u64 {

@@ -186,7 +186,8 @@ impl Bench {
     fn apply(&mut self, id: Option<&str>, op: Op) -> Result<Reply, Refusal> {
         let by = self.user.take();
         self.now_ms += 1;
-        let command = Command { now_ms: self.now_ms, request_id: id.map(Into::into), op, by };
+        let command =
+            Command { now_ms: self.now_ms, request_id: id.map(Into::into), op, by, precondition: None };
         let index = self.state.applied() + 1;
         apply(&mut self.state, index, &command).result
     }

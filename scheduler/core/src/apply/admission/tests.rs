@@ -9,7 +9,7 @@ use dray_model::update::{Rollout, TaskFailure};
 use dray_model::{Workload, WorkloadName};
 use serde_json::{Value, json};
 
-use crate::command::ImportedImage;
+use crate::command::{ImportedImage, Precondition};
 use crate::{Command, Op, State};
 
 const ADMIN: Option<&str> = None;
@@ -62,8 +62,13 @@ fn route(host: &str, directives: &str) -> Value {
 
 fn run(state: &mut State, user: Option<&str>, op: Op) -> Result<(), String> {
     let index = state.applied() + 1;
-    let command =
-        Command { now_ms: index, request_id: Some(index.to_string()), op, by: user.map(Into::into) };
+    let command = Command {
+        now_ms: index,
+        request_id: Some(index.to_string()),
+        op,
+        by: user.map(Into::into),
+        precondition: None,
+    };
     crate::apply(state, index, &command).result.map(drop).map_err(|refusal| refusal.to_string())
 }
 
@@ -198,6 +203,19 @@ fn failed_update_gives_a_tenant_no_privilege_back() {
 
         let ports = state.workload(&name).unwrap().spec.template.ports().count();
         assert_eq!(ports == 1, rolls_back, "{role}");
+    }
+}
+
+#[test]
+fn precondition_refuses_a_later_command_but_not_a_retry() {
+    let mut state = with_team(permissive());
+    run(&mut state, ADMIN, apply("web", &json!({}))).unwrap();
+
+    let precondition = Some(Precondition::of(&state, ADMIN, &"web".parse().unwrap()));
+    let update = Command { precondition, ..Command::new(0, apply("web", &json!({"replicas": 2}))) };
+    for (index, id, is_applied) in [(10, "first", true), (11, "first", true), (12, "second", false)] {
+        let command = Command { request_id: Some(id.into()), ..update.clone() };
+        assert_eq!(crate::apply(&mut state, index, &command).result.is_ok(), is_applied, "{index}");
     }
 }
 
