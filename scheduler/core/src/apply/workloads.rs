@@ -224,11 +224,12 @@ fn has_failed_or_finished(state: &State, old: &Workload) -> bool {
 
 fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) -> OpResult {
     let is_other = old.spec.template != spec.template;
-    let in_place = old.spec.template.can_update_in_place(&spec.template)
+    let adjusted = is_other
+        && old.spec.template.can_update_in_place(&spec.template)
         && !has_failed_or_finished(state, &old)
         && !quota::needs_new_tasks(state, &old, &spec.template);
-    let (retemplated, adjusted) = (is_other && !in_place, is_other && in_place);
-    if retemplated || adjusted {
+    let retemplated = is_other && !adjusted;
+    if is_other {
         check_feasible(state, &spec.template)?;
     }
     if adjusted {
