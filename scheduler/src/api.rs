@@ -59,6 +59,7 @@ use dray_proto::internal::node_secret_service_server::NodeSecretServiceServer;
 use dray_proto::internal::shutdown_service_server::ShutdownServiceServer;
 use dray_proto::tls::Credentials;
 use dray_proto::v1 as wire;
+use pulls::PullTurns;
 use scheduler_core::State;
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,6 +80,7 @@ pub struct Api {
     agents: AgentChannels,
     transfers: ProgressTracker,
     audit: AuditLog,
+    pull_turns: PullTurns,
     /// The user whose request is being served. `None` in the scheduler's own work, and for nodes.
     caller: Option<Arc<Caller>>,
 }
@@ -91,7 +93,14 @@ impl Api {
         transfers: ProgressTracker,
         audit: AuditLog,
     ) -> Api {
-        Api { cluster, agents: AgentChannels::new(credentials), transfers, audit, caller: None }
+        Api {
+            cluster,
+            agents: AgentChannels::new(credentials),
+            transfers,
+            audit,
+            pull_turns: PullTurns::default(),
+            caller: None,
+        }
     }
 
     /// Registers all API services. Only users may call them, except `NodeSecretService`, `AccessService` and

@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use container_volume::LayerDisk;
@@ -186,6 +186,15 @@ impl ImageStore {
     /// modified.
     pub fn blob_path(&self, digest: &Digest) -> PathBuf {
         self.blobs_dir().join(digest.hex())
+    }
+
+    /// Returns the disk space that an unpacked layer takes.
+    ///
+    /// # Errors
+    /// Fails if the layer isn't unpacked.
+    pub fn unpacked_bytes(&self, diff_id: &Digest) -> io::Result<u64> {
+        // The file is sparse. stat(2) counts blocks of 512 bytes.
+        Ok(LayerDisk::at(self.layer_path(diff_id)).image().metadata()?.blocks() * 512)
     }
 
     /// Unmounts all layers, so that the store's directory can be removed. They are mounted again when

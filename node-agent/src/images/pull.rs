@@ -52,8 +52,19 @@ pub(crate) async fn pull(
     }
     refresh(images).await;
     tracing::info!(image = %reference, digest = %image.manifest, "pulled image");
-    let (digest, size_bytes) = (image.manifest.to_string(), image.size_bytes());
-    Ok(wire::StoredImage { reference: reference.to_string(), digest, size_bytes })
+
+    let mut unpacked_bytes = 0;
+    for layer in &image.layers {
+        unpacked_bytes +=
+            images.machine.images.unpacked_bytes(&layer.diff_id).context("failed to measure a layer")?;
+    }
+
+    Ok(wire::StoredImage {
+        reference: reference.to_string(),
+        digest: image.manifest.to_string(),
+        size_bytes: image.size_bytes(),
+        unpacked_bytes,
+    })
 }
 
 impl PullSpec {

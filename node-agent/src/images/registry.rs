@@ -83,7 +83,7 @@ pub(crate) async fn push(
     uploads.try_collect::<()>().await.map_err(advised)?;
     repository.push_manifest(tag, &manifest).await.map_err(advised)?;
     let (reference, digest) = (request.reference.clone(), image.platform_manifest_digest().to_string());
-    Ok(wire::StoredImage { reference, digest, size_bytes })
+    Ok(wire::StoredImage { reference, digest, size_bytes, unpacked_bytes: 0 })
 }
 
 /// Creates a client for the registry that hosts `repository`.

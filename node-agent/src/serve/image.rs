@@ -53,6 +53,7 @@ pub(super) fn describe(ImportedImage { reference, image }: &ImportedImage) -> St
         reference: reference.to_string(),
         digest: image.manifest.to_string(),
         size_bytes: image.size_bytes(),
+        unpacked_bytes: 0,
     }
 }
 

@@ -28,8 +28,16 @@ pub struct Image {
     pub holders: BTreeSet<NodeName>,
     /// When the container image was first imported, in Unix milliseconds.
     pub imported_ms: u64,
-    /// The namespace whose operator had the image pulled. The image counts against its `maxArtifactSize`.
-    pub pulled_for: Option<String>,
+    /// Set if a namespace's operator had the image pulled.
+    pub charge: Option<ImageCharge>,
+}
+
+/// What an image counts against a namespace's `maxArtifactSize`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageCharge {
+    pub namespace: String,
+    /// The size of the blobs and of the unpacked layers, which a node both keeps.
+    pub bytes: u64,
 }
 
 impl Image {

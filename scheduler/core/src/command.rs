@@ -12,6 +12,7 @@ use dray_model::balancer::{BalancerMode, QuietHours};
 use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats, CheckpointSubject};
 use dray_model::event::EventLevel;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
+use dray_model::image::ImageCharge;
 use dray_model::maintenance::MaintenanceSpec;
 use dray_model::node::{Capabilities, LabelChanges, NodeInfo};
 use dray_model::node_probe::ProbeFailures;
@@ -487,8 +488,8 @@ pub struct ImportedImage {
     pub digest: String,
     /// Total size of the image's blobs.
     pub size_bytes: u64,
-    /// The namespace whose operator had the image pulled.
-    pub pulled_for: Option<String>,
+    /// Set if a namespace's operator had the image pulled.
+    pub charge: Option<ImageCharge>,
 }
 
 /// A change to the rolling maintenance. Those with an `attempt` are the leader's, and are refused in any other attempt.

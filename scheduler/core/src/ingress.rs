@@ -197,7 +197,7 @@ mod tests {
         let (node, reference, digest) = ("node-1".parse().unwrap(), "web:1".into(), "sha256:a".into());
         run(
             &mut state,
-            Op::ImportImage(ImportedImage { node, reference, digest, size_bytes: 1, pulled_for: None }),
+            Op::ImportImage(ImportedImage { node, reference, digest, size_bytes: 1, charge: None }),
         )
         .unwrap();
         let (name, spec) = ("shop".parse().unwrap(), routed_to(80).into());

@@ -10,7 +10,7 @@ use dray_linux::clock::unix_ms;
 use dray_model::Node;
 use dray_model::assignment::ImageReport;
 use dray_model::ids::NodeName;
-use dray_model::image::{Image, PullPolicy, normalized};
+use dray_model::image::{Image, ImageCharge, PullPolicy, normalized};
 use dray_model::spec::Template;
 use dray_proto::internal::StoredImage;
 use dray_proto::internal::node_image_service_client::NodeImageServiceClient;
@@ -163,7 +163,7 @@ impl Api {
                 return Err(no_node(format!("no ready node has image {reference}")));
             }
             let Image { reference, digest, size_bytes, .. } = image.clone();
-            Ok((StoredImage { reference, digest, size_bytes }, agents))
+            Ok((StoredImage { reference, digest, size_bytes, unpacked_bytes: 0 }, agents))
         };
         self.read(find).await?
     }
@@ -205,13 +205,14 @@ impl Api {
         // Validate the node's response like an image report.
         let (reference, digest) = (image.reference.clone(), image.digest.clone());
         ImageReport::try_from(dray_proto::internal::ImageReport { reference, digest, ..Default::default() })?;
-        let (reference, digest) = (image.reference.clone(), image.digest.clone());
+
+        let bytes = image.size_bytes.saturating_add(image.unpacked_bytes);
         let op = Op::ImportImage(ImportedImage {
             node,
-            reference,
-            digest,
+            reference: image.reference.clone(),
+            digest: image.digest.clone(),
             size_bytes: image.size_bytes,
-            pulled_for,
+            charge: pulled_for.map(|namespace| ImageCharge { namespace, bytes }),
         });
         let (state, _) = self.write(op, WriteOptions::default()).await?;
         Ok(self.find(&state, &image.reference).unwrap_or_else(|| unrecorded(image)))
@@ -255,7 +256,7 @@ impl Kind for wire::Image {
 }
 
 /// Converts an image that the cluster has no record of under this name.
-pub(super) fn unrecorded(StoredImage { reference, digest, size_bytes }: StoredImage) -> wire::Image {
+pub(super) fn unrecorded(StoredImage { reference, digest, size_bytes, .. }: StoredImage) -> wire::Image {
     wire::Image { digest, size_bytes, ..wire::Image::named(reference) }
 }
 
@@ -307,7 +308,7 @@ pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<Strin
                 reference,
                 digest,
                 size_bytes: 0,
-                pulled_for: None,
+                charge: None,
             });
             apply(state, state.applied() + 1, &Command::new(unix_ms(), op));
         }

@@ -55,7 +55,9 @@ impl Kind for wire::Namespace {
             Change::Task(id) => Some(id.namespace()),
             Change::Checkpoint(name) => Some(name.namespace()),
             Change::Secret(id) => Some(dray_model::namespace::of(&id.name)),
-            Change::Image(reference) => state.images().get(reference)?.pulled_for.as_deref(),
+            Change::Image(reference) => {
+                Some(state.images().get(reference)?.charge.as_ref()?.namespace.as_str())
+            }
             _ => None,
         });
         touched.map(|name| key(ObjectSpec::NAMESPACE, name)).collect()

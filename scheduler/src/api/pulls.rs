@@ -25,11 +25,23 @@ use scheduler_core::apply::check_artifact_room;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use tonic::Status;
 use wire::image_event::Event;
 
 /// Maximum number of other nodes to ask for a container image layer before falling back to the registry.
 const LAYER_PEERS_MAX: usize = 8;
+
+/// Lets a namespace's tenants pull one image at a time, so that each is counted before the next is admitted.
+#[derive(Debug, Clone, Default)]
+pub(super) struct PullTurns(Arc<parking_lot::Mutex<BTreeMap<String, Arc<Mutex<()>>>>>);
+
+impl PullTurns {
+    async fn take(&self, namespace: &str) -> OwnedMutexGuard<()> {
+        let turn = self.0.lock().entry(namespace.into()).or_default().clone();
+        turn.lock_owned().await
+    }
+}
 
 impl Api {
     /// Pulls an image. If that is for a tenant, it counts against the policy of the namespace `pulled_for`.
@@ -45,8 +57,11 @@ impl Api {
         if let Some(image) = known.filter(|_| request.if_missing || reference.contains('@')) {
             return Ok(Box::pin(stream::iter([Ok(done(image))])));
         }
+
+        let mut turn = None;
         if let Some(namespace) = &pulled_for {
-            check_artifact_room(&self.stale_snapshot(), namespace).map_err(refusal_status)?;
+            turn = Some(self.pull_turns.take(namespace).await);
+            check_artifact_room(&self.snapshot().await?, namespace).map_err(refusal_status)?;
         }
 
         let agents = self.candidates(&request.node).await?;
@@ -82,6 +97,7 @@ impl Api {
         });
         let api = self.clone();
         Ok(Box::pin(progress.and_then(move |(node, event)| {
+            let _ends_with_the_stream = &turn;
             api.clone().announce_if_done(node, reference.clone(), event, pulled_for.clone())
         })))
     }
@@ -119,8 +135,13 @@ impl Api {
                 Some(Event::Done(_)) => return Ok(None),
                 None => continue,
             }
-            if let Some(out) = progress {
-                out.send(wire::ApplyResponse { pull: Some(pull), results: Vec::new() }).await?;
+
+            let response = wire::ApplyResponse { pull: Some(pull), results: Vec::new() };
+            match progress {
+                // Otherwise, by not reading, a tenant could have a node store an image that is never counted.
+                Some(out) if self.is_tenant() => out.send_unless_full(response),
+                Some(out) => out.send(response).await?,
+                None => {}
             }
         }
         Err(Reason::ImageRefused.status("the node ended the pull without an image; try again"))

@@ -27,6 +27,11 @@ impl<T> Sender<T> {
     pub(super) async fn send(&self, message: T) -> Result<(), Status> {
         self.0.send(Ok(message)).await.map_err(|_| Status::cancelled("the client has disconnected"))
     }
+
+    /// Drops the message if the client is behind.
+    pub(super) fn send_unless_full(&self, message: T) {
+        let _ = self.0.try_send(Ok(message));
+    }
 }
 
 /// Returns the stream of what `producer` sends, followed by its error if it fails. The producer is canceled when

@@ -160,7 +160,7 @@ async fn import_image(lab: &TestCluster, leader: u64, node: &str) {
         reference: "redis:7".into(),
         digest,
         size_bytes: 1,
-        pulled_for: None,
+        charge: None,
     });
     let command = encode_command(&Command::new(0, op)).unwrap().into();
     let mut raft = RaftServiceClient::new(lab.channel_as("dray://scheduler/1", leader));

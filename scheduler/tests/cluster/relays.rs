@@ -231,7 +231,12 @@ impl PeerService for FakePeer {
             }
         }
         let digest = format!("sha256:{}", "1".repeat(64));
-        let image = internal::StoredImage { reference: format!("size:{size}"), digest, size_bytes: 7 };
+        let image = internal::StoredImage {
+            reference: format!("size:{size}"),
+            digest,
+            size_bytes: 7,
+            unpacked_bytes: 0,
+        };
         Ok(Response::new(internal::StoredImages { images: vec![image] }))
     }
 

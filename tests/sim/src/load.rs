@@ -86,7 +86,7 @@ impl ClusterModel {
                 reference: "app:1".into(),
                 digest: "sha256:1".into(),
                 size_bytes: 1,
-                pulled_for: None,
+                charge: None,
             }));
         }
     }

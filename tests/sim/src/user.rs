@@ -130,7 +130,7 @@ impl User {
                     reference,
                     digest,
                     size_bytes: 1,
-                    pulled_for: None,
+                    charge: None,
                 }),
                 fabric,
             );

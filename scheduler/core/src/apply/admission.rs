@@ -10,10 +10,11 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use dray_model::checkpoint::CheckpointOrigin;
 use dray_model::limits::{CLUSTER_BYTES_MAX, TASK_SECRET_BYTES_MAX};
 use dray_model::policy::NamespacePolicy;
 use dray_model::spec::WorkloadSpec;
-use dray_model::{Workload, WorkloadName, namespace};
+use dray_model::{TaskId, Workload, WorkloadName, namespace};
 
 use super::namespaces::check_all_open;
 use crate::command::Op;
@@ -37,7 +38,7 @@ pub(super) fn admit(state: &mut State, op: &Op, apply: fn(&mut State, &Op) -> Op
 
     check_workloads(state, &draft, op)?;
     check_totals(state, &draft)?;
-    check_new_artifacts(state, &draft)?;
+    check_new_checkpoints(state, &draft)?;
 
     *state = draft;
     Ok(reply)
@@ -64,7 +65,26 @@ pub fn check_artifact_room(state: &State, namespace: &str) -> Result<(), Refusal
     policy::check_artifacts(namespace, policy_of(state, namespace), state.artifact_bytes(namespace))
 }
 
-fn check_new_artifacts(before: &State, after: &State) -> Result<(), Refusal> {
+/// Like [`check_artifact_room`], for a periodic checkpoint. It is about to replace an older one, which therefore
+/// doesn't count. A tenant may have scheduled it, so the policy binds wherever a tenant may change workloads.
+pub(super) fn check_periodic_checkpoint(state: &State, task: &TaskId) -> Result<(), Refusal> {
+    let namespace = task.namespace();
+    if !state.has_tenant_operator(namespace) {
+        return Ok(());
+    }
+
+    let older = state
+        .checkpoints()
+        .values()
+        .filter(|older| older.subject.task == *task && older.reason == CheckpointOrigin::Policy);
+    let replaced_bytes = older.filter_map(|older| Some(older.file.as_ref()?.size_bytes)).max().unwrap_or(0);
+    let used_bytes = state.artifact_bytes(namespace).saturating_sub(replaced_bytes);
+
+    policy::check_artifacts(namespace, policy_of(state, namespace), used_bytes)
+}
+
+/// Images are checked before their pull instead. A node that has stored one keeps it, so it must be recorded.
+fn check_new_checkpoints(before: &State, after: &State) -> Result<(), Refusal> {
     if !before.is_tenant_acting() {
         return Ok(());
     }
@@ -74,14 +94,6 @@ fn check_new_artifacts(before: &State, after: &State) -> Result<(), Refusal> {
             && before.checkpoint(name).is_none()
         {
             check_artifact_room(before, name.namespace())?;
-        }
-
-        if let Change::Image(reference) = change
-            && let Some(image) = after.images().get(reference)
-            && let Some(namespace) = &image.pulled_for
-            && before.image(&image.pinned()).is_none()
-        {
-            check_artifact_room(before, namespace)?;
         }
     }
     Ok(())

@@ -3,7 +3,7 @@
 //! While a checkpoint is in progress, its task keeps its node and fencing epoch. A task stop, node loss or
 //! node reboot fails the checkpoint in the same Raft log entry, and migrations are refused.
 
-use super::admission::check_artifact_room;
+use super::admission::check_periodic_checkpoint;
 use super::namespaces::check_within;
 use super::{network, tasks, workloads};
 use crate::checkpoints::{after_reboot, chain, over_replicated, restorable};
@@ -63,10 +63,7 @@ pub(super) fn create(state: &mut State, request: &CheckpointRequest) -> OpResult
 
     // Nobody would see the refusal of a periodic checkpoint, so it is recorded as failed.
     let is_periodic = request.origin == CheckpointOrigin::Policy && !checkpoint.is_by_drain();
-    if is_periodic
-        && state.has_tenant_operator(name.namespace())
-        && let Err(refusal) = check_artifact_room(state, name.namespace())
-    {
+    if is_periodic && let Err(refusal) = check_periodic_checkpoint(state, &request.task) {
         fail(state, checkpoint, &refusal.to_string());
     } else {
         state.put_checkpoint(checkpoint);

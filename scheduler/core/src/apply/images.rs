@@ -19,7 +19,7 @@ pub(super) fn import(state: &mut State, imported: &ImportedImage) -> OpResult {
 
     let pinned = image::pinned(reference, digest);
     let known = state.image(&pinned);
-    let pulled_for = known.map_or(&imported.pulled_for, |image| &image.pulled_for).clone();
+    let charge = known.map_or(&imported.charge, |image| &image.charge).clone();
     let mut holders = known.map(|image| image.holders.clone()).unwrap_or_default();
     holders.insert(node.clone());
 
@@ -29,7 +29,7 @@ pub(super) fn import(state: &mut State, imported: &ImportedImage) -> OpResult {
         reference: reference.to_owned(),
         digest: digest.to_owned(),
         size_bytes: imported.size_bytes,
-        pulled_for,
+        charge,
         holders,
         imported_ms: state.clock_ms(),
     });

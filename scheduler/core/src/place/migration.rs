@@ -290,7 +290,7 @@ mod tests {
                     reference: "web:1".into(),
                     digest: "sha256:a".into(),
                     size_bytes: 1,
-                    pulled_for: None,
+                    charge: None,
                 }),
                 Op::ApplyWorkload { name: task.workload.clone(), labels: [].into(), spec },
                 Op::CreateTask { workload: task.workload.clone(), slot: 0 },

@@ -104,8 +104,9 @@ impl State {
         let images = self
             .images()
             .values()
-            .filter(|image| image.pulled_for.as_deref() == Some(name))
-            .map(|image| image.size_bytes.max(IMAGE_BYTES_MIN));
+            .filter_map(|image| image.charge.as_ref())
+            .filter(|charge| charge.namespace == name)
+            .map(|charge| charge.bytes.max(IMAGE_BYTES_MIN));
 
         checkpoints.chain(images).fold(0, u64::saturating_add)
     }

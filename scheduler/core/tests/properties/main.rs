@@ -271,7 +271,7 @@ fn import(number: u8, digest: u8) -> Op {
         reference: "redis:7".into(),
         digest,
         size_bytes: 1,
-        pulled_for: None,
+        charge: None,
     })
 }
 

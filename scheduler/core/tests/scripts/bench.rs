@@ -253,7 +253,7 @@ impl Bench {
                 reference: args.at(2).into(),
                 digest: args.at(3).into(),
                 size_bytes: 1,
-                pulled_for: None,
+                charge: None,
             }),
             "unimport" => Op::DeleteImage { reference: args.at(1).into() },
             "checkpoint" => Op::CreateCheckpoint(CheckpointRequest {

@@ -124,8 +124,8 @@ fn tenant_is_confined() -> Result<()> {
 
         isolation_keeps_others_out(cluster)?;
         stalled_reader_blocks_nobody(cluster, &tenant)?;
-        pulls_reveal_nothing(cluster, &tenant)?;
         artifacts_are_bounded(cluster, &tenant)?;
+        pulls_reveal_nothing(cluster, &tenant)?;
         console_link_is_no_admin(cluster)?;
         unread_responses_are_bounded(cluster)?;
         ports_are_checked(cluster, &tenant)
@@ -178,6 +178,30 @@ fn pulls_reveal_nothing(cluster: &Cluster, tenant: &User<'_>) -> Result<()> {
     let image = format!("{}/app:hidden-2", registry.address);
     let error = tenant.refused(&web("probe.team", 0, &json!({"image": image})), "manifest unknown")?;
     ensure!(!error.contains("hidden-1"), "{error}");
+
+    concurrent_pulls_are_counted_unpacked(cluster, tenant, &registry)
+}
+
+fn concurrent_pulls_are_counted_unpacked(
+    cluster: &Cluster,
+    tenant: &User<'_>,
+    registry: &Registry,
+) -> Result<()> {
+    put_namespace(cluster, "team", &json!({"policy": {"maxArtifactSize": "70Mi"}}))?;
+    let compressible = Layer::from_script("yes | head -c 70M >text")?;
+
+    let mut manifests = Vec::new();
+    for tag in ["app:a", "app:b"] {
+        registry.put_image(tag, &[&Layer::shell()?, &compressible])?;
+        manifests.push(web("probe.team", 0, &json!({"image": format!("{}/{tag}", registry.address)})));
+    }
+
+    let results = std::thread::scope(|scope| {
+        let other = scope.spawn(|| tenant.apply(&manifests[0]));
+        [tenant.apply(&manifests[1]), other.join().expect("applying doesn't panic")]
+    });
+    ensure!(results[0].is_ok() != results[1].is_ok(), "{results:?}");
+    ensure!(format!("{results:?}").contains("maxArtifactSize: 70Mi"), "{results:?}");
     Ok(())
 }
 
@@ -192,11 +216,12 @@ fn artifacts_are_bounded(cluster: &Cluster, tenant: &User<'_>) -> Result<()> {
     tenant.refused(&web("probe.team", 0, &json!({"image": "localhost/x"})), RULE)?;
 
     let mut periodic = web("web.team", 1, &json!({}));
-    periodic["spec"]["checkpoint"] = json!({"interval": "10s"});
+    periodic["spec"]["checkpoint"] = json!({"interval": "1s"});
     tenant.apply(&periodic)?;
     cluster.wait_for_output(&["get", "events", "-n", "team"], RULE)?;
 
-    tenant.apply(&web("web.team", 1, &json!({}))).map(drop)
+    tenant.apply(&web("web.team", 1, &json!({})))?;
+    put_namespace(cluster, "team", &json!({}))
 }
 
 fn console_link_is_no_admin(cluster: &Cluster) -> Result<()> {

@@ -25,7 +25,7 @@ pub(super) fn initial(rng: &mut SimRng) -> Vec<Op> {
             reference: "app:1".into(),
             digest: "sha256:a".into(),
             size_bytes: 1,
-            pulled_for: None,
+            charge: None,
         }),
         Op::DeleteWorkload { name: workload("web"), volumes: true },
         Op::DeleteWorkload { name: workload("db"), volumes: true },

@@ -81,9 +81,11 @@ pub(super) fn check_artifacts(
         return Ok(());
     }
 
-    let subject = format!("more than its {}Mi of checkpoints and pulled images", used_bytes >> 20);
-    let denial = denial(namespace, &subject, &format!("maxArtifactSize: {}", policy.max_artifact_size));
-    let problem = format!("{denial}, or delete unused images with `clusterctl image prune`");
+    let rule = format!("maxArtifactSize: {}", policy.max_artifact_size);
+    let problem = format!(
+        "{}, or remove unused images with `clusterctl image prune --force`; you can delete checkpoints yourself",
+        denial(namespace, "more checkpoints or pulled images", &rule)
+    );
     Err(Refusal::PolicyDenied { violations: vec![Violation { field: "namespace".into(), problem }] })
 }
 

@@ -1,3 +1,4 @@
+use dray_model::image::ImageCharge;
 use dray_model::limits::stored_bytes;
 use dray_model::namespace::{NamespaceSpec, Quota};
 use dray_model::object::user::UserSpec;
@@ -126,10 +127,10 @@ fn pulled_images_are_counted_until_their_nodes_drop_them() {
     // The second image takes the tag of the first.
     run(&mut state, TENANT, pull_for_team("sha256:1")).unwrap();
     run(&mut state, TENANT, pull_for_team("sha256:2")).unwrap();
-    assert_refused(&mut state, pull_for_team("sha256:3"), "maxArtifactSize: 128Mi");
+    super::check_artifact_room(&state, "team").unwrap_err();
 
     state.set_holder("app:1@sha256:1", &"node-1".parse().unwrap(), false);
-    run(&mut state, TENANT, pull_for_team("sha256:3")).unwrap();
+    super::check_artifact_room(&state, "team").unwrap();
 }
 
 fn pull_for_team(digest: &str) -> Op {
@@ -138,7 +139,7 @@ fn pull_for_team(digest: &str) -> Op {
         reference: "app:1".into(),
         digest: digest.into(),
         size_bytes: 1,
-        pulled_for: Some("team".into()),
+        charge: Some(ImageCharge { namespace: "team".into(), bytes: 1 }),
     })
 }
 

@@ -26,7 +26,7 @@ impl<'a> Adoption<'a> {
                     size_bytes: 0,
                     holders: BTreeSet::new(),
                     imported_ms: self.new.clock_ms,
-                    pulled_for: None,
+                    charge: None,
                 };
                 // Only a node that lacks an image is told where to get it.
                 images

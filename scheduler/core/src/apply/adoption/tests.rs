@@ -24,7 +24,7 @@ fn start() -> State {
     let (node, reference, digest) = (node(1), "app:1".into(), "sha256:a".into());
     submit(
         &mut state,
-        Op::ImportImage(ImportedImage { node, reference, digest, size_bytes: 1, pulled_for: None }),
+        Op::ImportImage(ImportedImage { node, reference, digest, size_bytes: 1, charge: None }),
     );
     state
 }

@@ -26,13 +26,7 @@ fn with_tasks(tasks: &[(u64, TaskPhase)]) -> State {
     let (reference, digest) = ("web:1".into(), "sha256:a".into());
     run(
         &mut state,
-        Op::ImportImage(ImportedImage {
-            node: node.clone(),
-            reference,
-            digest,
-            size_bytes: 1,
-            pulled_for: None,
-        }),
+        Op::ImportImage(ImportedImage { node: node.clone(), reference, digest, size_bytes: 1, charge: None }),
     )
     .unwrap();
     let containers = serde_json::json!([{"name": "main", "image": "web:1"}]);
