@@ -186,9 +186,15 @@ pub(crate) fn drain_retries_exhausted(state: &State, task: &Task) -> Option<Refu
     })
 }
 
-/// A migration of the task that was aborted after `since_ms`, if any.
-pub(crate) fn failed_since(state: &State, task: &TaskId, since_ms: u64) -> Option<MigrationId> {
-    let failed = |m: &&Migration| m.task == *task && m.phase == MigrationPhase::Aborted;
-    let later = |m: &&Migration| m.history.last().is_some_and(|end| end.at_ms > since_ms);
-    state.migrations().values().filter(failed).find(later).map(|m| m.id)
+/// The task's migrations that were aborted after `since_ms`.
+pub(crate) fn failed_since<'a>(
+    state: &'a State,
+    task: &'a TaskId,
+    since_ms: u64,
+) -> impl Iterator<Item = &'a Migration> {
+    state
+        .migrations()
+        .values()
+        .filter(move |m| m.task == *task && m.phase == MigrationPhase::Aborted)
+        .filter(move |m| m.history.last().is_some_and(|end| end.at_ms > since_ms))
 }

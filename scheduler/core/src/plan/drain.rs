@@ -58,9 +58,10 @@ pub(super) fn plan_drains<'a>(
                 continue;
             }
 
-            if failed_since(state, &slot.task.id, now_ms.saturating_sub(retry_ms)).is_some()
-                || !budgets.allows(slot.task)
-            {
+            // A user's migration may have been aborted by this drain, or canceled to hold it up.
+            let is_backing_off = failed_since(state, &slot.task.id, now_ms.saturating_sub(retry_ms))
+                .any(|failed| MigrationTrigger::of(failed) != MigrationTrigger::User);
+            if is_backing_off || !budgets.allows(slot.task) {
                 continue;
             }
 
@@ -141,7 +142,7 @@ fn confirmed_departure(
     now_ms: u64,
 ) -> Result<(Departure, NodeName), Refusal> {
     let has_failed =
-        failed_since(snapshot.state(), &slot.task.id, now_ms.saturating_sub(CONFIRMED_MS)).is_some();
+        failed_since(snapshot.state(), &slot.task.id, now_ms.saturating_sub(CONFIRMED_MS)).next().is_some();
     match departure(snapshot, slot)? {
         (Departure::Restart(_) | Departure::Stop(_), _) if !slot.is_late && !has_failed => {
             departure(snapshot, &TimeSlot { trusts_preflight: false, ..slot.clone() })
