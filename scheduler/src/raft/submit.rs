@@ -15,7 +15,7 @@ use scheduler_core::Command;
 use scheduler_core::codec::{decode_command, decode_result, encode_forwarded, encode_result};
 use scheduler_core::replica::AppliedProposal;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::error::ProposeError;
 use super::host::RaftHandle;
@@ -27,6 +27,11 @@ pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 const BATCH_BYTES: usize = 1 << 20;
 /// Further callers wait for room in the queue.
 const QUEUE_LEN: usize = 4096;
+/// How long a busy scheduler lets the next batch grow, like PostgreSQL's `commit_delay`. This is tokio's shortest sleep.
+const COMMIT_DELAY: Duration = Duration::from_millis(1);
+/// A scheduler is busy if a batch had this many writes, and took so long that the delay adds little to it.
+const BUSY_WRITES: usize = 2;
+const BUSY_DURATION: Duration = Duration::from_millis(4);
 
 /// The queue of requests for the leader, which may be this scheduler. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -128,6 +133,7 @@ async fn send_batches(raft: RaftHandle, peers: Peers, mut submissions: mpsc::Rec
     let mut status = raft.subscribe_status();
 
     while let Some(first) = submissions.recv().await {
+        let started = Instant::now();
         let mut batch = Batch::collect(first, &mut submissions);
         let request = SubmitRequest { commands: std::mem::take(&mut batch.commands) };
 
@@ -148,8 +154,13 @@ async fn send_batches(raft: RaftHandle, peers: Peers, mut submissions: mpsc::Rec
             response = timeout(ATTEMPT_TIMEOUT, call) => response.ok().flatten(),
             _ = status.wait_for(|now| now.leader != leader) => None,
         };
+
+        let is_busy = batch.writers.len() >= BUSY_WRITES && started.elapsed() >= BUSY_DURATION;
         if let Some(response) = response {
             batch.respond(response);
+        }
+        if is_busy {
+            sleep(COMMIT_DELAY).await;
         }
     }
 }
