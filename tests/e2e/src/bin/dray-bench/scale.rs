@@ -78,7 +78,18 @@ pub(crate) fn measure_largest_workload(etcd: &EtcdWrites, report: &mut BenchRepo
 impl HollowCluster {
     pub(crate) fn new(nodes: u32) -> Result<HollowCluster> {
         let cluster = HollowCluster { dir: tempfile::tempdir()?, clusterctl: built_binary("clusterctl")? };
-        cluster.ctl(&["local", "up", "--nodes", "1", "--hollow", &nodes.to_string(), "--wait", "300s"])?;
+        // Otherwise, the port forwarder would watch every write. Nobody watches etcd.
+        cluster.ctl(&[
+            "local",
+            "up",
+            "--isolated",
+            "--nodes",
+            "1",
+            "--hollow",
+            &nodes.to_string(),
+            "--wait",
+            "300s",
+        ])?;
         let image = dray_e2e::cluster::repository().join("target/images/busybox.tar");
         cluster.ctl(&["image", "import", &image.to_string_lossy()])?;
         // Keep tasks off the only real node.
