@@ -2,15 +2,15 @@
 
 mod forged;
 mod identity;
-#[path = "../../checkpoint/tests/mapping/mod.rs"]
+#[path = "../../migration/tests/mapping/mod.rs"]
 mod mapping;
-#[path = "../../checkpoint/tests/memory/mod.rs"]
+#[path = "../../migration/tests/memory/mod.rs"]
 mod memory;
-#[path = "../../checkpoint/tests/mutator/mod.rs"]
+#[path = "../../migration/tests/mutator/mod.rs"]
 mod mutator;
 mod node;
 mod terminals;
-#[path = "../../checkpoint/tests/tree/mod.rs"]
+#[path = "../../migration/tests/tree/mod.rs"]
 #[expect(clippy::unwrap_used, reason = "a panic is how a test fails")]
 mod tree;
 

@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     fn table_entries() -> impl Iterator<Item = &'static str> {
-        let table = include_str!("../../../checkpoint/prerestore/syscalls.txt");
+        let table = include_str!("../../../migration/prerestore/syscalls.txt");
         table.lines().filter(|line| !line.starts_with('#')).flat_map(str::split_whitespace)
     }
 

@@ -77,7 +77,7 @@ impl fmt::Display for Row {
 mod tests {
     use super::{COMPARED, RestoredBy};
     const BEGIN: &str =
-        "<!-- Made from node-agent/checkpoint/inspect/src/verify/table.rs: change it there. -->\n";
+        "<!-- Made from node-agent/migration/inspect/src/verify/table.rs: change it there. -->\n";
     const END: &str = "<!-- End of what is made. -->";
 
     /// Renders the table of compared state as Markdown.
