@@ -1,4 +1,4 @@
-//! Holds the node's lease ([`agent_core::fence`]), and saves it for the agent's next start.
+//! Holds the node's lease ([`dray_agent_core::fence`]), and saves it for the agent's next start.
 //!
 //! Times are milliseconds since boot, because that clock keeps counting while the machine is suspended.
 
@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use agent_core::fence::NodeLease;
 use anyhow::Result;
+use dray_agent_core::fence::NodeLease;
 use dray_linux::clock::boot_ms;
 use tokio::sync::watch;
 use tokio::time::timeout;

@@ -4,8 +4,8 @@
 //! can read the assignment and send events to the actor. Only the actor changes the assignment.
 
 use crate::machine::NodeAddressing;
-use agent_core::InstanceEvent;
 use anyhow::{Context as _, Result};
+use dray_agent_core::InstanceEvent;
 use dray_model::assignment::{Assignment, MigrationAssignment, TaskAssignment};
 use dray_model::ids::{InstanceId, MigrationId, NodeName};
 use dray_proto::internal::NodeWarning;

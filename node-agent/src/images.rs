@@ -14,7 +14,7 @@ use crate::handle::{NodeHandle, publish};
 use crate::machine::Machine;
 use crate::pending_imports::PendingImports;
 use anyhow::{Context as _, Result, bail};
-use container_image::{Digest, GcSummary, ImageReference};
+use dray_image::{Digest, GcSummary, ImageReference};
 use dray_model::assignment::{ImageAssignment, ImageReport};
 use dray_model::image::pinned;
 use dray_proto::v1::ImageProgress;

@@ -13,7 +13,7 @@ use crate::handle::NodeHandle;
 use crate::machine::{Machine, Shares};
 use crate::node::StateStore;
 use crate::transfer::LiveProgress;
-use agent_core::StatusReports;
+use dray_agent_core::StatusReports;
 use dray_model::VolumeDir;
 use dray_model::assignment::{ImageReport, ReplicationOutcome};
 use dray_model::ids::{CheckpointName, MigrationId};

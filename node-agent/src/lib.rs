@@ -1,7 +1,7 @@
 //! Dray's node agent: runs and live-migrates the containers assigned to one machine.
 //!
 //! One async task, the *node actor* ([`node`]), owns this machine's assignment and observed state. It uses
-//! `agent-core` to decide what to do next and delegates the work to [`lifecycle`], [`send`] and [`receive`], which
+//! `dray-agent-core` to decide what to do next and delegates the work to [`lifecycle`], [`send`] and [`receive`], which
 //! report the results back as events. Containers outlive this process: a restarted agent adopts them.
 //!
 //! ```text

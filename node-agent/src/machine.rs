@@ -22,16 +22,16 @@ pub(crate) use shares::{Shares, mounted_share, share_seen_by, watch_shares};
 use crate::failpoint;
 use crate::files::PathContext as _;
 use anyhow::{Context as _, Result, anyhow};
-use container_checkpoint::criu::Criu;
-use container_image::ImageStore;
-use container_network::{NodeNetwork, NodeSpec, ensure_encryption, overlay_mtu};
-use container_runtime::{CgroupRoot, CgroupVersion, Runtime};
+use dray_image::ImageStore;
 use dray_linux::mount::is_mount_point;
+use dray_migration::criu::Criu;
 use dray_model::ClusterCidr;
 use dray_model::address::ID_RANGE;
 use dray_model::ids::InstanceId;
 use dray_model::node::NodeInfo;
+use dray_network::{NodeNetwork, NodeSpec, ensure_encryption, overlay_mtu};
 use dray_proto::tls::Credentials;
+use dray_runtime::{CgroupRoot, CgroupVersion, Runtime};
 use limits::NodeLimits;
 use node_info::about;
 use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
@@ -113,7 +113,7 @@ impl Machine {
         let mut about = about(&config, &limits, &version.unwrap_or_default(), layout(&cgroups))?;
         let is_encrypted = config.encryption == Encryption::Wireguard;
         about.capabilities.mtu = overlay_mtu(config.underlay_ip, is_encrypted).await?;
-        about.capabilities.addresses = container_network::machine_addresses().await?;
+        about.capabilities.addresses = dray_network::machine_addresses().await?;
         if is_encrypted {
             let encrypted = ensure_encryption(config.underlay_ip, config.vxlan.port).await;
             about.capabilities.public_key =

@@ -7,10 +7,10 @@ use std::process::ExitCode;
 fn main() -> ExitCode {
     // This binary also serves as each container's shim and init process. Both must stay single-threaded, so
     // dispatch to them before anything else.
-    if let Some(code) = container_runtime::dispatch(std::env::args_os()) {
+    if let Some(code) = dray_runtime::dispatch(std::env::args_os()) {
         return code;
     }
-    container_runtime::limit_malloc_arenas();
+    dray_runtime::limit_malloc_arenas();
     // At `info`, the DNS server would log every query.
     dray_telemetry::install("info,hickory_server=warn");
     match run(&Options::parse()) {

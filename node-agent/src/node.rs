@@ -14,13 +14,13 @@ use crate::handle::{IncomingMigration, NodeChannels, NodeMessage, publish};
 use crate::instance::thaw_all;
 use crate::lifecycle;
 use crate::machine::{Machine, blocking};
-use agent_core::observed::{ContainerRun, probe_targets};
-use agent_core::reconcile::{ReconcilePlan, mark_started, reconcile_restarts, waiting_instance};
-use agent_core::{
+use anyhow::Result;
+use dray_agent_core::observed::{ContainerRun, probe_targets};
+use dray_agent_core::reconcile::{ReconcilePlan, mark_started, reconcile_restarts, waiting_instance};
+use dray_agent_core::{
     InstanceAction, InstanceEvent, InstanceStage, ObservedState, StatusReports, instances_to_resize,
     reconcile,
 };
-use anyhow::Result;
 use dray_linux::clock::unix_ms;
 use dray_model::assignment::Assignment;
 use dray_model::ids::{InstanceId, MigrationId, NodeName};
@@ -70,7 +70,7 @@ impl NodeActor {
         if let Err(error) = machine.blocking(thaw_all).await {
             tracing::error!("failed to thaw volumes left frozen by a previous agent: {error:#}");
         }
-        if let Err(error) = machine.blocking(|_| Ok(container_volume::remove_stale_traces()?)).await {
+        if let Err(error) = machine.blocking(|_| Ok(dray_volume::remove_stale_traces()?)).await {
             tracing::warn!(
                 "failed to remove the ftrace instances that an earlier agent used to track volume writes: {error:#}"
             );

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! node actor --running containers--> probe loop --one async task each--> probe --> container
-//!     ^---------- health derived from the results (agent_core::health) ----'
+//!     ^---------- health derived from the results (dray_agent_core::health) ----'
 //! ```
 //!
 //! Probe results are stored in a file ([`record`]), so they survive an agent restart and migrate with the
@@ -28,14 +28,14 @@ pub(crate) use record::{extend_start_period, load_health, save_health, task_heal
 use crate::handle::NodeHandle;
 use crate::instance::InstanceContainer;
 use crate::machine::Machine;
-use agent_core::InstanceEvent;
-use agent_core::health::{
+use anyhow::Result;
+use dray_agent_core::InstanceEvent;
+use dray_agent_core::health::{
     ContainerProbes, HealthRecord, HealthStatus, ProbeFailure, ProbeKind, ProbeResults,
 };
-use agent_core::multi_container::restarts_separately;
-use agent_core::observed::ContainerRun;
-use anyhow::Result;
-use container_image::Healthcheck;
+use dray_agent_core::multi_container::restarts_separately;
+use dray_agent_core::observed::ContainerRun;
+use dray_image::Healthcheck;
 use dray_linux::clock::unix_ms;
 use dray_model::assignment::TaskAssignment;
 use dray_model::health::{Probe, ProbeCheck};

@@ -1,9 +1,9 @@
 //! Building blocks of the agent's gRPC calls and handlers: clients, response streams and error statuses.
 
 use crate::machine::Machine;
-use agent_core::fence::PeerSilence;
 use anyhow::{Result, anyhow};
 use bytes::{Buf as _, Bytes};
+use dray_agent_core::fence::PeerSilence;
 use dray_linux::clock::boot_ms;
 use dray_model::NodeName;
 use dray_model::assignment::PeerNode;

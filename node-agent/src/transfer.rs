@@ -31,8 +31,8 @@ pub(crate) use outbox::{Outbox, OutboxItem, Pacer, payload};
 pub(crate) use page_stream::{PageStreamReader, PageStreamWriter, STALL_TIMEOUT};
 pub(crate) use progress::{LiveProgress, Transfers};
 
-use agent_core::versions::{TRANSFER_PROTOCOL, VersionRange};
 use anyhow::anyhow;
+use dray_agent_core::versions::{TRANSFER_PROTOCOL, VersionRange};
 use tonic::{Code, Status};
 
 /// Maximum payload size of one message of a migration stream, in bytes.

@@ -23,7 +23,7 @@ use crate::vault::Vault;
 use crate::{health, membership, notifier, state_backup, trust, upgrade};
 use anyhow::{Context, Result, anyhow};
 use dray_proto::tls::Credentials;
-use scheduler_core::{Replica, replica};
+use dray_scheduler_core::{Replica, replica};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};

@@ -1,6 +1,6 @@
 //! Runs the backups of all backup schedules while this scheduler is the Raft leader.
 //!
-//! [`scheduler_core::backups`] decides what is due. The repository has the last word: if it has a recent backup,
+//! [`dray_scheduler_core::backups`] decides what is due. The repository has the last word: if it has a recent backup,
 //! such as one that the previous leader couldn't record, no other is taken.
 
 use crate::api::Api;
@@ -10,9 +10,9 @@ use dray_backup::{BackupError, BackupGroup, Repository, RetentionPolicy, Upload,
 use dray_linux::clock::unix_ms;
 use dray_model::event::shorten;
 use dray_model::object::backup::BackupResult;
+use dray_scheduler_core::State;
+use dray_scheduler_core::backups::{self, Backup};
 use futures::StreamExt as _;
-use scheduler_core::State;
-use scheduler_core::backups::{self, Backup};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;

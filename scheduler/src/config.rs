@@ -3,9 +3,9 @@
 use anyhow::{Context as _, anyhow};
 use dray_model::{ClusterCidr, CpuBaseline, NodeName, installed};
 use dray_proto::authority::CERTIFICATE_LIFETIME;
-use scheduler_core::ClusterVersion;
-use scheduler_core::trust::CERTIFICATE_LIFETIME_MAX_MS;
-use scheduler_core::{liveness, plan};
+use dray_scheduler_core::ClusterVersion;
+use dray_scheduler_core::trust::CERTIFICATE_LIFETIME_MAX_MS;
+use dray_scheduler_core::{liveness, plan};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -21,12 +21,12 @@ use dray_model::ingress::{self, CADDYFILE_KEY, HostStatus, ROUTES_DIR, TlsMode, 
 use dray_model::namespace::NamespaceSpec;
 use dray_model::object::StatusEntry;
 use dray_model::secret::{PutMode, SecretEntries, SecretId, SecretKind};
+use dray_scheduler_core::command::{SecretWrite, StatusUpdate};
+use dray_scheduler_core::hash::digest_of;
+use dray_scheduler_core::ingress::caddyfile::{self, Caddyfile};
+use dray_scheduler_core::ingress::{Site, TLS_KEYS};
+use dray_scheduler_core::{Op, State};
 use routes::{Pem, Routes};
-use scheduler_core::command::{SecretWrite, StatusUpdate};
-use scheduler_core::hash::digest_of;
-use scheduler_core::ingress::caddyfile::{self, Caddyfile};
-use scheduler_core::ingress::{Site, TLS_KEYS};
-use scheduler_core::{Op, State};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -69,7 +69,7 @@ impl IngressController {
             }
             let Some(now) = inputs_of(&state) else { continue };
             // The next Caddy may be another version.
-            verdicts.retain(|_, _| scheduler_core::ingress::task(&state).is_some());
+            verdicts.retain(|_, _| dray_scheduler_core::ingress::task(&state).is_some());
             if std::mem::replace(&mut inputs, now) != now {
                 (changed, due, is_configured) = (Instant::now(), Instant::now(), false);
             }
@@ -248,8 +248,8 @@ async fn validate(caddy: &Caddy, text: &str, pem: Option<&Pem>) -> Result<Option
 
 /// A digest of what the configuration and the status depend on. `None` if there is nothing to do.
 fn inputs_of(state: &State) -> Option<u64> {
-    scheduler_core::ingress::workload(state).filter(|_| !state.identity().is_on_hold())?;
-    let task = scheduler_core::ingress::task(state).map(|task| (task.epoch, task.observed.restarts));
+    dray_scheduler_core::ingress::workload(state).filter(|_| !state.identity().is_on_hold())?;
+    let task = dray_scheduler_core::ingress::task(state).map(|task| (task.epoch, task.observed.restarts));
     let values = [config_id(), routes_id()]
         .map(|id| state.secret(&id).into_iter().flat_map(|secret| secret.values.values()));
     let fingerprints: Vec<u64> = values.into_iter().flatten().map(|value| value.fingerprint).collect();

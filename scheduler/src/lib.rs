@@ -1,8 +1,8 @@
-//! The scheduler daemon. Runs the pure logic of `scheduler-core` with a disk, a clock and the network.
+//! The scheduler daemon. Runs the pure logic of `dray-scheduler-core` with a disk, a clock and the network.
 //!
 //! ```text
 //! users, agents, schedulers -> server -> api, session, endpoints, schedulers
-//!                                          -> cluster -> raft -> scheduler-core
+//!                                          -> cluster -> raft -> dray-scheduler-core
 //!                                             leader  ->
 //! ```
 //!

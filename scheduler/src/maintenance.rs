@@ -1,4 +1,4 @@
-//! Drives the rolling maintenance while this scheduler is the Raft leader. [`scheduler_core::maintenance`] decides.
+//! Drives the rolling maintenance while this scheduler is the Raft leader. [`dray_scheduler_core::maintenance`] decides.
 //!
 //! All progress is in the log, and an agent runs each attempt's command once, so the next leader just goes on.
 
@@ -9,8 +9,8 @@ use dray_model::maintenance::{MachineCommand, Maintenance, MaintenancePhase, Mai
 use dray_proto::internal::{
     HasFloatingIpRequest, RunCommandRequest, run_command_request, run_command_response,
 };
-use scheduler_core::maintenance::{AgentAnswer, AgentQuestion, MaintenanceAction, decide, question};
-use scheduler_core::{Op, State};
+use dray_scheduler_core::maintenance::{AgentAnswer, AgentQuestion, MaintenanceAction, decide, question};
+use dray_scheduler_core::{Op, State};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 

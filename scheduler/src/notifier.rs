@@ -3,7 +3,7 @@
 
 use crate::cluster::Cluster;
 use crate::session_registry::SessionRegistry;
-use scheduler_core::assignment::CheckpointAssignments;
+use dray_scheduler_core::assignment::CheckpointAssignments;
 use tokio::task::yield_now;
 
 /// Number of node agent sessions woken before yielding to other Tokio tasks. Waking thousands at once would

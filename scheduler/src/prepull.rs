@@ -5,10 +5,10 @@
 
 use dray_model::ids::WorkloadName;
 use dray_model::image::PullPolicy;
+use dray_scheduler_core::plan::PlanStep;
+use dray_scheduler_core::{Op, State};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use scheduler_core::plan::PlanStep;
-use scheduler_core::{Op, State};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

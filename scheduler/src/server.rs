@@ -153,8 +153,8 @@ impl Services {
         let grpc = reflection::add_to(grpc.routes().into_axum_router());
         let grpc = grpc.layer(map_request(limits::check_request)).layer(from_fn(gate::supervise));
         let gate = Gate::new(self.cluster.clone(), self.audit.clone());
-        let api = scheduler_rest::router(grpc.into()).merge(self.metrics.clone());
-        let public = health::router(self.cluster.clone()).merge(scheduler_rest::console::router());
+        let api = dray_rest::router(grpc.into()).merge(self.metrics.clone());
+        let public = health::router(self.cluster.clone()).merge(dray_rest::console::router());
         public.merge(api.layer(from_fn_with_state(gate, gate::admit)))
     }
 }

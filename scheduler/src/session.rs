@@ -2,7 +2,7 @@
 //!
 //! An agent sends `Hello`, is registered in the Raft log, and receives `Welcome` and its full assignment,
 //! then a diff for each change. A heartbeat is acknowledged only after a quorum has confirmed this
-//! scheduler's leadership, later than the heartbeat's arrival. [`scheduler_core::liveness`] explains why this
+//! scheduler's leadership, later than the heartbeat's arrival. [`dray_scheduler_core::liveness`] explains why this
 //! makes leases safe. The agent's reports are proposed as commands.
 
 mod admit;
@@ -25,13 +25,13 @@ use dray_model::{NodeName, VolumeDir};
 use dray_proto::convert::ValidationError;
 use dray_proto::internal as wire;
 use dray_proto::tls::Certificate;
+use dray_scheduler_core::apply::plan_record_volumes;
+use dray_scheduler_core::state::HeldNode;
+use dray_scheduler_core::{ClusterVersion, Command, Op, Reply, State};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use prost::Message as _;
-use scheduler_core::apply::plan_record_volumes;
-use scheduler_core::state::HeldNode;
-use scheduler_core::{ClusterVersion, Command, Op, Reply, State};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -2,11 +2,11 @@
 
 use crate::cluster::Cluster;
 use dray_model::{Node, NodeName};
+use dray_scheduler_core::admission::Admission;
+use dray_scheduler_core::assignment::CheckpointAssignments;
+use dray_scheduler_core::liveness::{Heartbeat, HeartbeatAction, HeartbeatTiming, LivenessTracker};
+use dray_scheduler_core::{AffectedNodes, Op, State};
 use parking_lot::Mutex;
-use scheduler_core::admission::Admission;
-use scheduler_core::assignment::CheckpointAssignments;
-use scheduler_core::liveness::{Heartbeat, HeartbeatAction, HeartbeatTiming, LivenessTracker};
-use scheduler_core::{AffectedNodes, Op, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -7,7 +7,7 @@ use crate::cluster::{Cluster, upgrade_blocker};
 use crate::session_registry::SessionRegistry;
 use dray_model::NodeName;
 use dray_proto::status::Reason;
-use scheduler_core::{ClusterVersion, Op, State};
+use dray_scheduler_core::{ClusterVersion, Op, State};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::time::sleep;

@@ -16,10 +16,11 @@ esac
 
 # The kernel tier's test binaries, as PACKAGE/TARGET: the runtime's tests that depend most on the kernel, and all network,
 # volume, checkpoint and Linux wrapper tests except the cost measurements.
-readonly kernel_tests='container-runtime/(limits|lifecycle|migrate)|container-network/network|dray-e2e/e2e|'\
-'container-volume/(container_)?volume|container-checkpoint/([^f].*|files)|checkpoint-.*/checkpoint_.*|dray-linux/dray_linux'
+readonly kernel_tests='dray-runtime/(limits|lifecycle|migrate)|dray-network/network|dray-e2e/e2e|'\
+'dray-volume/(dray_)?volume|dray-migration/([^f].*|files)|'\
+'dray-(criu|files|fixups|inspect|linux|memory|prerestore|process)/dray_.*'
 # The packages whose programs those tests start.
-readonly kernel_programs='(container-.*|dray-e2e|dray-load)/.*'
+readonly kernel_programs='dray-(e2e|load|migration|network|runtime|volume)/.*'
 
 # Builds the whole workspace, as `make test` does, and prints cargo's messages about the kernel tier's binaries. Building
 # single packages would compile their dependencies again, with other features.

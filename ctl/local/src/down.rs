@@ -61,11 +61,11 @@ pub fn tear_down(dir: &Path, retain: Retain, on_progress: &mut dyn FnMut(String)
     failures.extend(cgroup::remove(&resources.cgroups).err());
     // Killed agents leave trace instances behind. They are idle and empty, so ignore errors such as a missing
     // tracefs.
-    let _no_tracefs = container_volume::remove_stale_traces();
+    let _no_tracefs = dray_volume::remove_stale_traces();
     on_progress("namespaces and mounts".to_owned());
     failures.extend(remove_pins(&resources).err());
     failures.extend(resources.dirs.iter().filter_map(|dir| namespaces::unmount_below(dir).err()));
-    container_volume::LoopDevice::remove_unused();
+    dray_volume::LoopDevice::remove_unused();
     // Delete files only if everything was unmounted: a remaining mount may hold files that aren't ours.
     if failures.is_empty() {
         on_progress("files".to_owned());

@@ -18,8 +18,8 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use container_network::wire::SWITCH;
-use container_network::{NetNs, Netlink, VirtualSwitch};
+use dray_network::wire::SWITCH;
+use dray_network::{NetNs, Netlink, VirtualSwitch};
 use ipnet::Ipv4Net;
 use nix::mount::{MsFlags, mount};
 

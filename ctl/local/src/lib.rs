@@ -44,7 +44,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use container_network::{NetNs, VirtualSwitch};
+use dray_network::{NetNs, VirtualSwitch};
 use nix::sys::signal::Signal;
 
 use self::process::Process;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 
 use anyhow::{Context, Result, anyhow};
-use container_network::NetNs;
+use dray_network::NetNs;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -133,7 +133,7 @@ pub(crate) fn thaw_volumes(pin: &Path, dir: &Path) -> Result<()> {
         join_mounts(&File::open(pin)?)?;
         for point in mount_points()?.iter().filter(|point| point.starts_with(dir) && point.ends_with("files"))
         {
-            let _no_volume = container_volume::thaw(point);
+            let _no_volume = dray_volume::thaw(point);
         }
         Ok(())
     })

@@ -6,7 +6,7 @@ use crate::process::{self, Process};
 use crate::state::{self, ClusterRecord};
 use crate::{down, external, namespaces, up};
 use anyhow::{Context as _, Result, ensure};
-use container_network::{NetNs, VirtualSwitch};
+use dray_network::{NetNs, VirtualSwitch};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;

@@ -11,7 +11,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
-use container_network::VirtualSwitch;
+use dray_network::VirtualSwitch;
 use ipnet::Ipv4Net;
 use nix::fcntl::Flock;
 

@@ -1,5 +1,5 @@
 //! `cp`: copies files between the local filesystem and a container. Archives from a container are untrusted:
-//! `container_archive` unpacks them only at the destination that the user specified.
+//! `dray_archive` unpacks them only at the destination that the user specified.
 
 use super::EXIT_INTERRUPTED;
 use crate::error::{UsageError, bail_usage};
@@ -10,7 +10,7 @@ use crate::stream::container::{ContainerRef, containers, next, reference};
 use crate::wait::unless_interrupted;
 use anyhow::Context;
 use bytes::Bytes;
-use container_archive::{Destination, pack, top_name, unpack};
+use dray_archive::{Destination, pack, top_name, unpack};
 use dray_client::{CallError, Channel, Client, Kind};
 use dray_model::namespace::qualify;
 use dray_proto::v1::copy_in_request::Message;

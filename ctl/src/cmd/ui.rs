@@ -59,7 +59,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         bail_usage!("the console shows all of your namespaces, and takes no --namespace");
     }
     let client = connection.client()?;
-    scheduler_rest::console::dir().map_err(|message| anyhow!(message))?;
+    dray_rest::console::dir().map_err(|message| anyhow!(message))?;
     let identify = async |channel| UserServiceClient::new(channel).get_identity(GetIdentityRequest {}).await;
     let user = client.call(identify).await?.user;
     let port = args.port.unwrap_or(0);
@@ -104,18 +104,18 @@ fn router(client: Client, token: watch::Receiver<String>) -> Router {
             Err(status) => status.into_http(),
         }
     };
-    let api = scheduler_rest::router(Router::new().fallback(forward).into());
-    scheduler_rest::console::router().merge(api.layer(from_fn_with_state(token, admit)))
+    let api = dray_rest::router(Router::new().fallback(forward).into());
+    dray_rest::console::router().merge(api.layer(from_fn_with_state(token, admit)))
 }
 
 async fn admit(State(token): State<watch::Receiver<String>>, mut request: Request, next: Next) -> Response {
     // The time that a comparison of hashes takes reveals nothing about the token.
     let hash = |text: &str| digest(&SHA256, text.as_bytes()).as_ref().to_vec();
-    if scheduler_rest::authorization(request.headers()).map(|text| hash(&text))
+    if dray_rest::authorization(request.headers()).map(|text| hash(&text))
         != Some(hash(&format!("Bearer {}", *token.borrow())))
     {
         let status = Reason::Unauthenticated.status("use the latest link that `clusterctl ui` has printed");
-        return scheduler_rest::refuse(&request, status);
+        return dray_rest::refuse(&request, status);
     }
     request.headers_mut().remove(AUTHORIZATION);
     next.run(request).await

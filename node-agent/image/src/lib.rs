@@ -6,7 +6,7 @@
 //!
 //! ```no_run
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! use container_image::{ImageStore, ImportOptions, UnpackLimits};
+//! use dray_image::{ImageStore, ImportOptions, UnpackLimits};
 //!
 //! let store = ImageStore::open("/var/lib/dray/images")?;
 //! for imported in store.import(std::fs::File::open("redis.tar")?, &ImportOptions::default())? {

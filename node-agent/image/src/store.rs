@@ -18,7 +18,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use container_volume::LayerDisk;
+use dray_volume::LayerDisk;
 use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;

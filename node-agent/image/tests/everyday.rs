@@ -8,7 +8,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use container_image::{ImageFiles, ImportError, ImportOptions, UnpackLimits};
+use dray_image::{ImageFiles, ImportError, ImportOptions, UnpackLimits};
 use fixture::{Tar, TestImage, TestStore, header};
 use tar::EntryType;
 

@@ -4,7 +4,7 @@ mod fixture;
 
 use std::fs;
 
-use container_image::{Digest, ImageConfig, ImageReference, ImportError, ImportOptions, UnpackLimits};
+use dray_image::{Digest, ImageConfig, ImageReference, ImportError, ImportOptions, UnpackLimits};
 use fixture::{Tar, TestImage, TestStore, descriptor, gzip, small_image, zstd};
 use serde_json::json;
 

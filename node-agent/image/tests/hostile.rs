@@ -6,7 +6,7 @@ mod fixture;
 use std::fs;
 use std::io;
 
-use container_image::{
+use dray_image::{
     Digest, EntryError, Image, ImportError, ImportOptions, LayerError, UnpackError, UnpackLimits,
 };
 use fixture::{Tar, TestImage, TestStore, gzip, header, small_image, zstd};

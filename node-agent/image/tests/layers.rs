@@ -148,7 +148,7 @@ fn overlayfs_mount_honors_whiteouts() {
         .finish();
     let test = TestStore::new();
     let image = test.import(&TestImage::plain("a:1", vec![base, upper]).oci_archive());
-    let layers = test.store.unpack(&image, &container_image::UnpackLimits::default()).expect("unpack");
+    let layers = test.store.unpack(&image, &dray_image::UnpackLimits::default()).expect("unpack");
     // Use a private mount namespace, so that the mount disappears when the process exits.
     let script = r#"mount -t overlay none -o "lowerdir=$1:$2" /mnt && cd /mnt && find . -type f | sort"#;
     let output = Command::new("unshare")

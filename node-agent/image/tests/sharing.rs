@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::sync::Barrier;
 
-use container_image::{GcError, ImageStore, ImportOptions, UnpackLimits};
+use dray_image::{GcError, ImageStore, ImportOptions, UnpackLimits};
 use fixture::{Tar, TestImage, TestStore, gzip, small_image};
 
 #[test]

@@ -19,14 +19,14 @@ use std::panic::resume_unwind;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use checkpoint_criu::{Criu, CriuSessionError, HookRefusal};
-use checkpoint_fixups::loopback::LoopbackBlock;
-use checkpoint_fixups::sockets::SocketError;
-pub use checkpoint_inspect::spec::{CriuLogLevel, DumpSpec};
-use checkpoint_memory::exclude::ExcludedMemory;
-use checkpoint_process::freezer::FreezerError;
-use checkpoint_process::vmas;
+use dray_criu::{Criu, CriuSessionError, HookRefusal};
+use dray_fixups::loopback::LoopbackBlock;
+use dray_fixups::sockets::SocketError;
+pub use dray_inspect::spec::{CriuLogLevel, DumpSpec};
 use dray_linux::error::OsError;
+use dray_memory::exclude::ExcludedMemory;
+use dray_process::freezer::FreezerError;
+use dray_process::vmas;
 use thiserror::Error;
 
 use crate::escaped;

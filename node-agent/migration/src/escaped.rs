@@ -12,10 +12,10 @@ use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::OnceLock;
 
-use checkpoint_criu::{HookRefusal, refusal};
-use checkpoint_process::freezer::Freezer;
-use checkpoint_process::vmas::btf::BtfTypes;
+use dray_criu::{HookRefusal, refusal};
 use dray_linux::bpf::{self, IteratorScope, insn};
+use dray_process::freezer::Freezer;
+use dray_process::vmas::btf::BtfTypes;
 
 /// Code segment selector of 64-bit user code on x86.
 const USER_CS_64: u64 = 0x33;
@@ -51,10 +51,10 @@ pub(crate) fn check(freezer: &Freezer) -> Result<(), HookRefusal> {
     for pid in freezer.pids().map_err(|error| refusal(&error))? {
         if let Some(what) = find(program, pid).map_err(|error| refusal(&error))? {
             // An exited thread has no registers left, so it only appears to be in 32-bit mode.
-            if let Some(blocker) = checkpoint_inspect::preflight::zombies::with_threads(&[pid]) {
+            if let Some(blocker) = dray_inspect::preflight::zombies::with_threads(&[pid]) {
                 return Err(HookRefusal::because(blocker.to_string()));
             }
-            let process = checkpoint_inspect::preflight::facts::name(pid);
+            let process = dray_inspect::preflight::facts::name(pid);
             return Err(HookRefusal::because(format!(
                 "{process} {what}, which CRIU cannot checkpoint safely"
             )));

@@ -7,29 +7,29 @@
 //!
 //! | crate | purpose |
 //! | --- | --- |
-//! | [`checkpoint_inspect`] | preflight checks, validation of CRIU images, verification after a restore |
-//! | [`checkpoint_fixups`] | preserves what CRIU would lose |
-//! | [`checkpoint_memory`] | dirty page tracking, storage of received pages, the userfaultfd handler |
-//! | [`checkpoint_files`] | incremental copies of directory trees |
-//! | [`checkpoint_criu`] | runs CRIU, and speaks its RPC protocol |
-//! | [`checkpoint_process`] | the freezer, ptrace and syscall injection, which all of the above use |
+//! | [`dray_inspect`] | preflight checks, validation of CRIU images, verification after a restore |
+//! | [`dray_fixups`] | preserves what CRIU would lose |
+//! | [`dray_memory`] | dirty page tracking, storage of received pages, the userfaultfd handler |
+//! | [`dray_files`] | incremental copies of directory trees |
+//! | [`dray_criu`] | runs CRIU, and speaks its RPC protocol |
+//! | [`dray_process`] | the freezer, ptrace and syscall injection, which all of the above use |
 
 pub mod dump;
 mod escaped;
 pub mod restore;
 
-pub use checkpoint_criu as criu;
-pub use checkpoint_files as files;
-pub use checkpoint_fixups::{chroot, locks, loopback, sockets, terminals, watches};
-pub use checkpoint_inspect::{manifest, preflight, validation, verify};
-pub use checkpoint_memory::{dirty, exclude, pager, pages};
-pub use checkpoint_process::{bounded, freezer, inject, ranges, traced};
+pub use dray_criu as criu;
+pub use dray_files as files;
+pub use dray_fixups::{chroot, locks, loopback, sockets, terminals, watches};
+pub use dray_inspect::{manifest, preflight, validation, verify};
+pub use dray_memory::{dirty, exclude, pager, pages};
+pub use dray_process::{bounded, freezer, inject, ranges, traced};
 
-pub use checkpoint_process::checksums::{Checksums, ContentsDiffer};
-pub use checkpoint_process::error::chain;
 pub use criu::Criu;
 pub use criu::SharedNamespaces;
 pub use dirty::{DirtyPageTracker, DirtyTracking, read_pages};
+pub use dray_process::checksums::{Checksums, ContentsDiffer};
+pub use dray_process::error::chain;
 pub use dump::{DumpSpec, FrozenDump, HeldDump, PostDumpAction, PreparedDump};
 pub use exclude::ExcludedMemory;
 pub use freezer::Freezer;

@@ -22,12 +22,12 @@ mod deleted;
 mod memfds;
 mod run;
 
-pub use checkpoint_inspect::spec::{MountSource, RestoreSpec, TcpRestoreMode};
+pub use dray_inspect::spec::{MountSource, RestoreSpec, TcpRestoreMode};
 
-use checkpoint_criu::jail::{self, open_detached};
-use checkpoint_criu::{Criu, CriuSession, SharedNamespaces};
-use checkpoint_inspect::validation::{self, AddedRestriction, ImageValidationError};
-use checkpoint_inspect::verify::VerifyError;
+use dray_criu::jail::{self, open_detached};
+use dray_criu::{Criu, CriuSession, SharedNamespaces};
+use dray_inspect::validation::{self, AddedRestriction, ImageValidationError};
+use dray_inspect::verify::VerifyError;
 use std::collections::BTreeSet;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::path::PathBuf;
@@ -37,15 +37,15 @@ use std::{fs, io};
 use nix::sys::prctl::set_child_subreaper;
 use thiserror::Error;
 
-use checkpoint_criu::cow::separate_offsets;
-use checkpoint_criu::image::{ImagePatchError, clear_parent_death_signals};
-use checkpoint_criu::rpc::{CriuOptions, CriuRequest, InheritFd, Kind};
-use checkpoint_criu::session::{CriuEnvironment, CriuNotification, CriuSessionError, HookResult};
-use checkpoint_inspect::manifest::{DumpManifest, DumpManifestError, SHARED_PIDS_KEY, StdioPipes, mount_key};
-use checkpoint_memory::pages::ReceivedMemfd;
-use checkpoint_process::inject::{InjectError, inject_syscalls};
-use checkpoint_process::vmas;
+use dray_criu::cow::separate_offsets;
+use dray_criu::image::{ImagePatchError, clear_parent_death_signals};
+use dray_criu::rpc::{CriuOptions, CriuRequest, InheritFd, Kind};
+use dray_criu::session::{CriuEnvironment, CriuNotification, CriuSessionError, HookResult};
+use dray_inspect::manifest::{DumpManifest, DumpManifestError, SHARED_PIDS_KEY, StdioPipes, mount_key};
 use dray_linux::error::{OsContext, OsError};
+use dray_memory::pages::ReceivedMemfd;
+use dray_process::inject::{InjectError, inject_syscalls};
+use dray_process::vmas;
 use run::{RestoreInputs, RestoreRun};
 
 /// The name of CRIU's log within the log directory.
@@ -210,20 +210,20 @@ impl PreparedRestore {
             remove_shared_state(&self.spec)?;
         }
         deleted::hand_over(&self.spec, &self.memfds)?;
-        checkpoint_criu::ghosts::merge_duplicates(&self.spec.images)?;
-        checkpoint_criu::executables::separate_from_paths(&self.spec.images)?;
+        dray_criu::ghosts::merge_duplicates(&self.spec.images)?;
+        dray_criu::executables::separate_from_paths(&self.spec.images)?;
         let added_restrictions = match &self.spec.security_context {
             Some(security) => validation::validate_images(&self.spec, security, &manifest)?,
             None => BTreeSet::new(),
         };
         if !is_x86_feature_detected!("xsave") {
-            checkpoint_criu::registers::remove_xsave(&self.spec.images)?;
+            dray_criu::registers::remove_xsave(&self.spec.images)?;
         }
         clear_parent_death_signals(&self.spec.images)?;
         let (memfds, seals) =
             memfds::hand_over(&self.spec, self.pid().cast_signed(), std::mem::take(&mut self.memfds))?;
         separate_offsets(&self.spec.images)?;
-        checkpoint_criu::zombies::leave_dead_sessions(&self.spec.images)?;
+        dray_criu::zombies::leave_dead_sessions(&self.spec.images)?;
         let images = open_detached(&self.spec.images).path_context("open", &self.spec.images)?;
         let logs = open_detached(&self.spec.logs).path_context("open", &self.spec.logs)?;
         let mut inherited = inherited(&manifest.stdio, self.stdio);
@@ -234,7 +234,7 @@ impl PreparedRestore {
             locks: manifest.locks,
             seals,
             terminals: manifest.terminals,
-            zombies: checkpoint_criu::zombies::exit_statuses(&self.spec.images)?,
+            zombies: dray_criu::zombies::exit_statuses(&self.spec.images)?,
             added_restrictions,
             cgroups: manifest.cgroups,
         };

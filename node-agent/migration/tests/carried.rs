@@ -14,10 +14,10 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use container_checkpoint::criu::session::{CriuEvent, HookRefusal};
-use container_checkpoint::dirty::{PageBatch, PageReadOutcome, ProcessScan};
-use container_checkpoint::pager::{Pager, PagerReport};
-use container_checkpoint::{
+use dray_migration::criu::session::{CriuEvent, HookRefusal};
+use dray_migration::dirty::{PageBatch, PageReadOutcome, ProcessScan};
+use dray_migration::pager::{Pager, PagerReport};
+use dray_migration::{
     DirtyPageTracker, DirtyTracking, ExcludedMemory, PageStore, PageStoreError, PostDumpAction, Ranges,
     RestoredContainer, SealedStore, Span, read_pages,
 };

@@ -15,9 +15,9 @@ use std::process::{Command, Stdio, id};
 use std::thread;
 use std::time::Duration;
 
-use container_checkpoint::criu::session::{CriuEvent, CriuSessionError, HookRefusal};
-use container_checkpoint::dump::DumpError;
-use container_checkpoint::{
+use dray_migration::criu::session::{CriuEvent, CriuSessionError, HookRefusal};
+use dray_migration::dump::DumpError;
+use dray_migration::{
     DumpSpec, ExcludedMemory, Freezer, HeldDump, PostDumpAction, PreparedDump, Ranges, Span, preflight,
 };
 use fixture::{Container, children, criu, freezers, kill_by_pid, locking, wait_for, workload};

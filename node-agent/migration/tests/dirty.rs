@@ -16,8 +16,8 @@ use std::os::unix::fs::FileExt;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use container_checkpoint::dirty::{MemoryScan, PageBatch, ProcessScan};
-use container_checkpoint::{DirtyPageTracker, DirtyTracking, PAGE_BYTES, Ranges, Span, read_pages};
+use dray_migration::dirty::{MemoryScan, PageBatch, ProcessScan};
+use dray_migration::{DirtyPageTracker, DirtyTracking, PAGE_BYTES, Ranges, Span, read_pages};
 use program::{Cgroup, TestProcess, print_line, role};
 
 /// Not a test: the entry point when this binary runs as the tracked process.

@@ -13,9 +13,9 @@ use std::os::fd::OwnedFd;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use container_checkpoint::pager::supply::{PageRequest, PageResponse, PagerConnection, SUPPLY_BYTES_MAX};
-use container_checkpoint::pager::{Pager, PagerReport};
-use container_checkpoint::{PAGE_BYTES, PageStore, Ranges, Span};
+use dray_migration::pager::supply::{PageRequest, PageResponse, PagerConnection, SUPPLY_BYTES_MAX};
+use dray_migration::pager::{Pager, PagerReport};
+use dray_migration::{PAGE_BYTES, PageStore, Ranges, Span};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, setsockopt, socketpair, sockopt};
 use subject::{Subject, limit_descriptors, next, wait_for};
 

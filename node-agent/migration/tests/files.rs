@@ -11,7 +11,7 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use container_checkpoint::files::{FileRoundStats, TreeReceiver, TreeSendError, TreeSender, TreeState};
+use dray_migration::files::{FileRoundStats, TreeReceiver, TreeSendError, TreeSender, TreeState};
 use proptest::prelude::*;
 use rustix::fs::{CWD, FileType, Mode, OFlags, XattrFlags, lsetxattr, makedev, mkdirat, mknodat, openat};
 use tempfile::TempDir;

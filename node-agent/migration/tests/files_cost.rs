@@ -9,7 +9,7 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use container_checkpoint::files::{FileRoundStats, TreeReceiver, TreeSender, TreeState, sync};
+use dray_migration::files::{FileRoundStats, TreeReceiver, TreeSender, TreeState, sync};
 use nix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;
 

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
-use container_checkpoint::files::{TreeReceiver, TreeSender, TreeState};
+use dray_migration::files::{TreeReceiver, TreeSender, TreeState};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use tempfile::TempDir;
 

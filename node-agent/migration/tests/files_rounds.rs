@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use container_checkpoint::files::{
+use dray_migration::files::{
     FileRoundStats, TreeApplyError, TreeReceiver, TreeSendError, TreeSender, TreeState,
 };
 use proptest::prelude::*;

@@ -15,7 +15,7 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use container_checkpoint::inject::{ChildInjector, InjectError, InjectionSession, inject_syscalls};
+use dray_migration::inject::{ChildInjector, InjectError, InjectionSession, inject_syscalls};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use program::{Cgroup, TestProcess, print_line, role};

@@ -7,7 +7,7 @@ mod program;
 
 use std::net::UdpSocket;
 
-use container_checkpoint::{preflight, sockets};
+use dray_migration::{preflight, sockets};
 use nix::sys::resource::{Resource, setrlimit};
 use program::{Cgroup, TestProcess, print_line, role};
 

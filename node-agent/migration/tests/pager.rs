@@ -16,8 +16,8 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use container_checkpoint::pager::{Pager, PagerReport};
-use container_checkpoint::{PAGE_BYTES, PageStore, Span};
+use dray_migration::pager::{Pager, PagerReport};
+use dray_migration::{PAGE_BYTES, PageStore, Span};
 use subject::{Subject, limit_descriptors, next};
 
 /// Not a test: the entry point when this binary runs as the test subject.

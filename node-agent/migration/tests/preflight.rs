@@ -12,9 +12,9 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::thread;
 
-use container_checkpoint::inject::{self, InjectError};
-use container_checkpoint::preflight::inspect;
-use container_checkpoint::{ExcludedMemory, PostDumpAction, PreparedDump};
+use dray_migration::inject::{self, InjectError};
+use dray_migration::preflight::inspect;
+use dray_migration::{ExcludedMemory, PostDumpAction, PreparedDump};
 use fixture::{Container, criu, workload};
 use nix::mount::{MsFlags, mount, umount};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};

@@ -4,7 +4,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use container_image::Digest;
+use dray_image::Digest;
 use reqwest::StatusCode;
 use serde_json::Value;
 

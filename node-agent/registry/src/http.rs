@@ -1,7 +1,7 @@
 //! Reads HTTP responses, with limits on their time and size.
 use crate::error::RegistryError;
 use crate::retry;
-use container_image::MAX_DOCUMENT_BYTES;
+use dray_image::MAX_DOCUMENT_BYTES;
 use reqwest::Response;
 use std::time::{Duration, SystemTime};
 

@@ -2,7 +2,7 @@
 //! byte where it stopped.
 
 use bytes::{Buf, Bytes};
-use container_image::{Blob, Digest, ManifestOrIndex};
+use dray_image::{Blob, Digest, ManifestOrIndex};
 use futures::Stream;
 use reqwest::header::{ACCEPT, RANGE};
 use reqwest::{Method, RequestBuilder, Response, StatusCode};

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use container_image::{Blob, ManifestOrIndex, OCI_MANIFEST};
+use dray_image::{Blob, ManifestOrIndex, OCI_MANIFEST};
 use futures::{TryFutureExt, TryStreamExt};
 use reqwest::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use reqwest::{Body, Method, RequestBuilder, Url};

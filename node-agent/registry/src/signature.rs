@@ -11,7 +11,7 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use container_image::{Descriptor, Digest, ManifestOrIndex};
+use dray_image::{Descriptor, Digest, ManifestOrIndex};
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{SubjectPublicKeyInfoDer, alg_id};

@@ -1,14 +1,14 @@
 //! Benchmarks each container lifecycle step and the shim's memory usage. (`make bench` compares the total
 //! with runc.)
 //!
-//! `cargo bench -p container-runtime`. Needs root and `/bin/busybox` (busybox-static).
+//! `cargo bench -p dray-runtime`. Needs root and `/bin/busybox` (busybox-static).
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use container_runtime::{
+use dray_runtime::{
     Bundle, CgroupRoot, IdMap, InstanceId, LogLimits, Runtime, ShimEvent, SpecOverrides, build_spec, dispatch,
 };
 use oci_spec::image::ImageConfiguration;
@@ -72,7 +72,7 @@ fn bundle(runtime: &Runtime, cgroups: &CgroupRoot, image: &Path, round: usize) -
         cgroup: cgroups.instance(&instance),
         link: None,
         secret_env: None,
-        role: container_runtime::ContainerRole::Standalone,
+        role: dray_runtime::ContainerRole::Standalone,
         logs: LogLimits::default(),
         journal: None,
         files: Vec::new(),

@@ -9,8 +9,8 @@ use crate::id::InstanceId;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use container_checkpoint::SharedNamespaces;
-use container_volume::LayerDisk;
+use dray_migration::SharedNamespaces;
+use dray_volume::LayerDisk;
 use oci_spec::runtime::{LinuxSeccomp, Spec};
 use serde::{Deserialize, Serialize};
 

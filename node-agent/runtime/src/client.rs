@@ -54,7 +54,7 @@ pub enum CreateError {
     #[error("container {instance} already exists")]
     Exists { instance: InstanceId },
     #[error("failed to create the container's writable layer")]
-    Layer(#[from] container_volume::CreateError),
+    Layer(#[from] dray_volume::CreateError),
     #[error(transparent)]
     Os(#[from] OsError),
     /// The request to the container's shim failed or was rejected.

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use container_checkpoint::validation::{KernelMount, RestoreSecurityContext};
+use dray_migration::validation::{KernelMount, RestoreSecurityContext};
 use oci_spec::runtime::{PosixRlimit, PosixRlimitType};
 
 use crate::bundle::Bundle;

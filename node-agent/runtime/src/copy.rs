@@ -16,8 +16,8 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use caps::{CapSet, Capability};
-use container_archive::{Destination, WritableLayer, pack, unpack};
-use container_checkpoint::chain;
+use dray_archive::{Destination, WritableLayer, pack, unpack};
+use dray_migration::chain;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl::{set_dumpable, set_no_new_privs};
 use nix::unistd::{chroot, fchdir};

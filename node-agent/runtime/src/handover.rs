@@ -19,8 +19,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use container_checkpoint::pages::MemfdOrigin;
-use container_checkpoint::verify::bound_sockets;
+use dray_migration::pages::MemfdOrigin;
+use dray_migration::verify::bound_sockets;
 use rustix::fs::{AtFlags, renameat, unlinkat};
 use serde::{Deserialize, Serialize};
 

@@ -21,8 +21,8 @@ use thiserror::Error;
 
 use crate::protocol::{Refusal, SETUP_FAILED};
 use crate::security::{SeccompError, SeccompFilter};
-use container_checkpoint::chain;
 use dray_linux::error::{OsContext, OsError};
+use dray_migration::chain;
 
 pub use command::command_candidates;
 pub(crate) use command::{CommandError, c_strings};

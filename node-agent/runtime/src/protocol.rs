@@ -5,16 +5,16 @@
 //! until either side closes the connection.
 
 use crate::id::InstanceId;
-use container_checkpoint::locks::HeldLock;
+use dray_migration::locks::HeldLock;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 use thiserror::Error;
 
-use container_checkpoint::chain;
-use container_checkpoint::dump::CriuLogLevel;
-use container_checkpoint::restore::TcpRestoreMode;
-use container_checkpoint::verify::VerifyMode;
+use dray_migration::chain;
+use dray_migration::dump::CriuLogLevel;
+use dray_migration::restore::TcpRestoreMode;
+use dray_migration::verify::VerifyMode;
 use serde::{Deserialize, Serialize};
 
 use crate::state::{ContainerExit, RestoreHook, ShimState};
@@ -91,10 +91,10 @@ pub(crate) enum ShimRequest {
     /// container's shim replies immediately and reports progress through [`ShimEvent`]s.
     Restore {
         /// The pre-copied memfds and deleted files. Their descriptors are attached last.
-        memfds: Vec<container_checkpoint::pages::MemfdOrigin>,
+        memfds: Vec<dray_migration::pages::MemfdOrigin>,
     },
     /// Hand this connection to the container's pager (userfaultfd handler), which uses it to request missing
-    /// memory pages from the agent (`container_checkpoint::pager::supply`).
+    /// memory pages from the agent (`dray_migration::pager::supply`).
     SupplyPages,
     /// Reply to the hook at which a CRIU restore is waiting.
     HookReply {

@@ -31,7 +31,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use thiserror::Error;
 
 use crate::sys::{survive_signal, take_stdin};
-use container_checkpoint::chain;
+use dray_migration::chain;
 
 use crate::channel::{Channel, accept};
 use crate::protocol::{ShimEvent, ShimReply};

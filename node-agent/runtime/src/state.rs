@@ -19,9 +19,9 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::id::InstanceId;
-use container_checkpoint::manifest::StdioPipes;
 use dray_linux::error::{OsContext, OsError};
 use dray_linux::file::replace_file;
+use dray_migration::manifest::StdioPipes;
 
 /// The file name of a container's persisted state.
 pub const STATE_FILE: &str = "state.json";

@@ -5,7 +5,7 @@ mod node;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
-use container_runtime::{CreateError, Refusal, RequestError, SpecOverrides, build_spec, scratch_tmpfs};
+use dray_runtime::{CreateError, Refusal, RequestError, SpecOverrides, build_spec, scratch_tmpfs};
 use node::{HOST_ID_BASE, Node, sh};
 
 #[test]

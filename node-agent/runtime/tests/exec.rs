@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io::{Read, Write};
 use std::os::unix::fs::symlink;
 
-use container_runtime::{Container, ExecError, ExecExit, ExecRequest, ExecStdio, Refusal, TerminalSize};
+use dray_runtime::{Container, ExecError, ExecExit, ExecRequest, ExecStdio, Refusal, TerminalSize};
 use node::{Node, eventually};
 
 const IDLE: &str = "while :; do sleep 1; done";

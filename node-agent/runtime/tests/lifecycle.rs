@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use container_runtime::{
+use dray_linux::clock::boot_ms;
+use dray_runtime::{
     AdoptError, Adopted, ContainerPhase, InstanceId, LogLimits, ProcessHandle, RequestError, ShimEvent,
 };
-use dray_linux::clock::boot_ms;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use node::{Node, TEST_TIMEOUT, eventually, wait_exit};
@@ -240,7 +240,7 @@ fn delete_cleans_up_in_every_phase() {
     node.run(&first);
     node.runtime.delete(&first.instance).expect("delete");
     let before = leftovers(&node);
-    let check = |name: &str, script: &str, act: &dyn Fn(&container_runtime::Container)| {
+    let check = |name: &str, script: &str, act: &dyn Fn(&dray_runtime::Container)| {
         let bundle = node.script(name, script);
         let container = node.runtime.create(&bundle).expect("create");
         let shim = container.shim().expect("query the shim").expect("the shim is running");
@@ -250,7 +250,7 @@ fn delete_cleans_up_in_every_phase() {
         assert_eq!(leftovers(&node), before, "{name} leaked resources");
         node.runtime.delete(&bundle.instance).expect("deleting is idempotent");
     };
-    let start = |container: &container_runtime::Container| drop(container.start().expect("start"));
+    let start = |container: &dray_runtime::Container| drop(container.start().expect("start"));
     check("created@1", FOREVER, &|_| {});
     check("running@1", FOREVER, &start);
     check("exited@1", "true", &|container| {

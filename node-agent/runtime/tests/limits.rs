@@ -2,7 +2,7 @@
 
 mod node;
 
-use container_runtime::{CgroupLimits, CgroupUsage, Controller, CpuClass, CpuQuota, SpecOverrides};
+use dray_runtime::{CgroupLimits, CgroupUsage, Controller, CpuClass, CpuQuota, SpecOverrides};
 use node::{Node, eventually, sh, wait_exit};
 
 fn limited(script: &str, limits: CgroupLimits) -> SpecOverrides {

@@ -20,16 +20,16 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use container_checkpoint::criu::HookRefusal;
-use container_checkpoint::dump::CriuLogLevel;
-use container_checkpoint::restore::TcpRestoreMode;
-use container_checkpoint::{
+use dray_linux::clock::boot_ms;
+use dray_migration::criu::HookRefusal;
+use dray_migration::dump::CriuLogLevel;
+use dray_migration::restore::TcpRestoreMode;
+use dray_migration::{
     Criu, DumpSpec, ExcludedMemory, Freezer, PageStore, PostDumpAction, PreparedDump, SealedStore,
 };
-use container_runtime::{
+use dray_runtime::{
     Adopted, Bundle, Container, ContainerEvents, ContainerPhase, RestoreHook, RestoreParams, ShimEvent,
 };
-use dray_linux::clock::boot_ms;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use node::{Node, TEST_TIMEOUT, eventually, wait_exit};
@@ -50,7 +50,7 @@ impl Checkpoint {
 
     fn restore_params(&self) -> RestoreParams {
         RestoreParams {
-            verify: container_checkpoint::verify::VerifyMode::Everything,
+            verify: dray_migration::verify::VerifyMode::Everything,
             max_downtime: None,
             criu: Criu::find().expect("CRIU").program().to_owned(),
             images_dir: self.images(),
@@ -345,7 +345,7 @@ fn rejects_memory_of_unknown_process() {
     let mut wrong = PageStore::create(&std::env::temp_dir(), 1 << 20).expect("a store");
     wrong.write(4711, 0x1000, &[1; 4096]).expect("store");
     wrong
-        .set_excluded(4711, [container_checkpoint::Span { start: 0x1000, end: 0x2000 }].into_iter().collect())
+        .set_excluded(4711, [dray_migration::Span { start: 0x1000, end: 0x2000 }].into_iter().collect())
         .expect("few");
     checkpoint.memory.set(Some(wrong.seal().expect("seal")));
     let second = b.script("count-0@2", COUNTER);

@@ -2,7 +2,7 @@
 
 mod node;
 
-use container_runtime::{
+use dray_runtime::{
     ContainerPhase, CreateError, Refusal, RequestError, SeedContent, SeedFile, SpecOverrides,
 };
 use node::{Node, sh};

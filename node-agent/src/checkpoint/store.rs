@@ -5,7 +5,7 @@
 
 use crate::files::{PathContext as _, remove_file};
 use anyhow::{Result, ensure};
-use container_image::Digest;
+use dray_image::Digest;
 use dray_model::checkpoint::CheckpointFile;
 use dray_model::ids::CheckpointName;
 use parking_lot::Mutex;

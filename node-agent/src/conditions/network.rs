@@ -4,8 +4,8 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use container_network::encryption::WIREGUARD_PORT;
 use dray_model::assignment::Assignment;
+use dray_network::encryption::WIREGUARD_PORT;
 use ipnet::Ipv4Net;
 
 use crate::machine::Machine;

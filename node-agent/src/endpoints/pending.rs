@@ -1,6 +1,6 @@
 //! Address lookups that are waiting for a scheduler to report the endpoint's location.
 
-use container_network::EndpointMiss;
+use dray_network::EndpointMiss;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;

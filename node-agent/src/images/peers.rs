@@ -4,9 +4,7 @@ use super::Images;
 use super::layers::{ImageFetch, LayerOrigin, Peer};
 use super::progress::ProgressTracker;
 use anyhow::{Context as _, Result, ensure};
-use container_image::{
-    Digest, ImageDocuments, ImageReference, MAX_DOCUMENT_BYTES, ManifestOrIndex, Platform,
-};
+use dray_image::{Digest, ImageDocuments, ImageReference, MAX_DOCUMENT_BYTES, ManifestOrIndex, Platform};
 use tokio_stream::StreamExt;
 
 /// Fetches a container image from the agent at address `holder`. `reference` must include the image's digest.

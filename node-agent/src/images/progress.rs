@@ -1,6 +1,6 @@
 //! Progress of container image downloads and uploads on this node. Progress is never written to the Raft log.
 
-use container_image::Digest;
+use dray_image::Digest;
 use dray_proto::v1::ImageProgress;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

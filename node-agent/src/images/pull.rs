@@ -6,9 +6,9 @@ use super::progress::ProgressTracker;
 use super::registry::{open, with_hint};
 use super::{GcGuard, Images, refresh};
 use anyhow::{Context as _, Result, anyhow, ensure};
-use container_image::{Image, ImageDocuments, ImageReference, Platform, PlatformError};
-use container_registry::{FetchedManifest, RegistryError, Repository, TrustedKeys, similar_tags};
+use dray_image::{Image, ImageDocuments, ImageReference, Platform, PlatformError};
 use dray_proto::internal as wire;
+use dray_registry::{FetchedManifest, RegistryError, Repository, TrustedKeys, similar_tags};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -4,9 +4,9 @@
 use super::progress::ProgressTracker;
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow};
-use container_image::{Blob, Digest, ImageReference, PlatformError};
-use container_registry::{Login, RegistryClient, RegistryError, RegistrySettings, TrustedKeys};
+use dray_image::{Blob, Digest, ImageReference, PlatformError};
 use dray_proto::{internal as wire, v1};
+use dray_registry::{Login, RegistryClient, RegistryError, RegistrySettings, TrustedKeys};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::sync::Arc;
 

@@ -7,8 +7,8 @@
 
 use crate::files::{read_json, remove_file, write_json, write_json_durably};
 use crate::machine::{Machine, private_dir};
-use agent_core::multi_container::{ExitCause, ExitedContainer};
 use anyhow::{Context as _, Result};
+use dray_agent_core::multi_container::{ExitCause, ExitedContainer};
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::spec::Container;

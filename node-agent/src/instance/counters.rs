@@ -3,10 +3,10 @@
 use super::containers::InstanceContainer;
 use crate::files::{read_json, write_json};
 use crate::machine::Machine;
-use agent_core::counters::{Arrival, Counter, Totals};
 use anyhow::Result;
-use container_network::address::host_end_name;
-use container_runtime::{CgroupUsage, SPEC_FILE};
+use dray_agent_core::counters::{Arrival, Counter, Totals};
+use dray_network::address::host_end_name;
+use dray_runtime::{CgroupUsage, SPEC_FILE};
 use std::collections::{BTreeMap, HashMap};
 use std::os::unix::fs::MetadataExt;
 

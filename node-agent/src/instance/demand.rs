@@ -1,7 +1,7 @@
 //! What a task needs from the node that it migrates to, or that restores its checkpoint.
 
-use agent_core::identity::FileIdentity;
-use container_checkpoint::preflight::TargetRequirements;
+use dray_agent_core::identity::FileIdentity;
+use dray_migration::preflight::TargetRequirements;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -4,10 +4,10 @@ use super::{ContainerName, list_containers};
 use crate::files::PathContext as _;
 use crate::machine::Machine;
 use anyhow::Result;
-use container_checkpoint::dump::CriuLogLevel;
-use container_checkpoint::preflight::free_bytes;
-use container_runtime::remove_tree;
+use dray_migration::dump::CriuLogLevel;
+use dray_migration::preflight::free_bytes;
 use dray_model::ids::InstanceId;
+use dray_runtime::remove_tree;
 use std::path::{Path, PathBuf};
 
 /// Space in the run directory that CRIU dumps must leave free for the node's persisted assignment (desired

@@ -6,8 +6,8 @@ use super::{list_containers, upper_dir};
 use crate::files::PathContext as _;
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
-use container_runtime::{SeedContent, SeedFile};
 use dray_model::ids::InstanceId;
+use dray_runtime::{SeedContent, SeedFile};
 use std::fs;
 use std::path::Path;
 

@@ -8,8 +8,8 @@ use super::{InstanceContainer, active_containers};
 use crate::files::{read_json, remove_file, write_json};
 use crate::machine::Machine;
 use anyhow::Result;
-use container_runtime::CpuQuota;
 use dray_model::ids::InstanceId;
+use dray_runtime::CpuQuota;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 

@@ -10,9 +10,9 @@ use super::{InstanceContainer, active_containers, runtime_id, volumes};
 use crate::files::{read_json, write_json_durably};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
-use container_runtime::IoRates;
 use dray_model::ids::InstanceId;
 use dray_model::sandbox::IoLimits;
+use dray_runtime::IoRates;
 use std::os::unix::fs::MetadataExt;
 
 const IO_LIMITS_FILE: &str = "io-limits.json";

@@ -8,9 +8,9 @@
 use super::InstanceContainer;
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
-use container_runtime::CpuClass;
 use dray_model::ids::InstanceId;
 use dray_model::spec::Resources;
+use dray_runtime::CpuClass;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

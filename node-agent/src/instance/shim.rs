@@ -3,9 +3,9 @@
 use super::ContainerName;
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, bail};
-use container_checkpoint::Freezer;
-use container_runtime::{AdoptError, Adopted, Bundle, Cgroup, Container, ShimState};
 use dray_linux::error::OsError;
+use dray_migration::Freezer;
+use dray_runtime::{AdoptError, Adopted, Bundle, Cgroup, Container, ShimState};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use std::time::Duration;
 const SHIM_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Converts the name of a task instance or of one of its containers to the container runtime's ID.
-pub(crate) fn runtime_id(id: &impl ContainerName) -> container_runtime::InstanceId {
-    container_runtime::InstanceId::new(id.to_string())
+pub(crate) fn runtime_id(id: &impl ContainerName) -> dray_runtime::InstanceId {
+    dray_runtime::InstanceId::new(id.to_string())
         .unwrap_or_else(|error| unreachable!("instance IDs are always valid directory names: {error}"))
 }
 

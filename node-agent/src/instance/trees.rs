@@ -6,10 +6,10 @@ use super::{ContainerName, InstanceContainer, active_containers};
 use crate::machine::Machine;
 use crate::transfer::Archive;
 use anyhow::{Context as _, Result};
-use container_checkpoint::files::TreeSender;
-use container_runtime::Filesystem;
-use container_volume::LayerDisk;
+use dray_migration::files::TreeSender;
 use dray_model::ids::InstanceId;
+use dray_runtime::Filesystem;
+use dray_volume::LayerDisk;
 use std::path::PathBuf;
 
 /// The directory with a container's writable layer and its mounts.

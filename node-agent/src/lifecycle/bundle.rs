@@ -12,17 +12,17 @@ use crate::instance::{
 };
 use crate::machine::{Config, Machine, mounted_share};
 use anyhow::{Context as _, Result, bail, ensure};
-use container_image::{ImageConfig, ImageFiles};
-use container_network::address::host_end_name;
-use container_runtime::{
-    Bundle, CgroupLimits, ContainerRole, CpuQuota, LogLimits, Mount, SeedContent, SeedFile, SpecOverrides,
-    bind_shared, build_spec,
-};
+use dray_image::{ImageConfig, ImageFiles};
 use dray_model::assignment::{ImageAssignment, TaskAssignment};
 use dray_model::ids::InstanceId;
 use dray_model::resources::ResourceAmounts;
 use dray_model::sandbox::IoLimits;
 use dray_model::spec::{Container, HostPath, Resources};
+use dray_network::address::host_end_name;
+use dray_runtime::{
+    Bundle, CgroupLimits, ContainerRole, CpuQuota, LogLimits, Mount, SeedContent, SeedFile, SpecOverrides,
+    bind_shared, build_spec,
+};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 

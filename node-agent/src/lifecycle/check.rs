@@ -8,13 +8,13 @@ use super::bundle::overrides;
 use super::sandbox::{RUNTIME_MOUNTS, accounts, confine, id_map, real_mount_point, used_ids};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
-use container_image::{ImageConfig, ImageFiles};
-use container_runtime::{
-    IdMap, ProcessSpec, build_spec, command_candidates, is_reserved, missing_file_capabilities, user_ids,
-};
+use dray_image::{ImageConfig, ImageFiles};
 use dray_model::signal::signal_number;
 use dray_model::spec::Container;
 use dray_proto::internal::{CheckContainerResponse, FieldViolation};
+use dray_runtime::{
+    IdMap, ProcessSpec, build_spec, command_candidates, is_reserved, missing_file_capabilities, user_ids,
+};
 use rustix::process::{Resource, getrlimit};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};

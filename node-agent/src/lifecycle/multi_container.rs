@@ -20,22 +20,22 @@ use crate::instance::{
 };
 use crate::machine::{Machine, private_dir};
 use crate::probe::{ProbeLocks, Prober, load_health, task_health, until_ready};
-use agent_core::health::HealthStatus;
-use agent_core::multi_container::{
+use anyhow::{Context as _, Result, anyhow};
+use dray_agent_core::health::HealthStatus;
+use dray_agent_core::multi_container::{
     ExitCause, ExitedContainer, SidecarExit, SidecarNeed, after_exit, sidecars_survive,
 };
-use agent_core::{Instance, InstanceEvent};
-use anyhow::{Context as _, Result, anyhow};
-use container_checkpoint::SharedNamespaces;
-use container_image::ImageFiles;
-use container_runtime::{
-    Adopted, Container, ContainerPhase, ContainerRole, ProcessHandle, ProcessId, ShimEvent, ShimState,
-};
+use dray_agent_core::{Instance, InstanceEvent};
+use dray_image::ImageFiles;
+use dray_migration::SharedNamespaces;
 use dray_model::DesiredState;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::spec::Template;
 use dray_model::task::{ContainerStatus, Exit};
+use dray_runtime::{
+    Adopted, Container, ContainerPhase, ContainerRole, ProcessHandle, ProcessId, ShimEvent, ShimState,
+};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;

@@ -2,10 +2,10 @@
 
 use crate::machine::{Machine, blocking};
 use anyhow::{Context as _, Result};
-use container_network::{IncomingBuffer, NetNs, OutgoingBuffer, VethSpec};
-use container_runtime::{Container, ProcessHandle};
 use dray_model::floating_ip::FloatingIp;
 use dray_model::ids::InstanceId;
+use dray_network::{IncomingBuffer, NetNs, OutgoingBuffer, VethSpec};
+use dray_runtime::{Container, ProcessHandle};
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
 
@@ -48,7 +48,7 @@ pub(crate) async fn connect(
     let namespace = NetNs::from(netns_of(init)?);
     let spec =
         VethSpec { instance: &id.to_string(), address: ip, floating_ip: floating_ip.map(|ip| ip.address) };
-    container_network::allow_ping(&namespace, machine.root_id(ip)?)?;
+    dray_network::allow_ping(&namespace, machine.root_id(ip)?)?;
     let created = machine.network()?.ensure_veth(&spec, &namespace).await;
     created.context("failed to create the container's veth pair")
 }

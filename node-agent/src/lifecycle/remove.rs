@@ -9,10 +9,10 @@ use crate::instance::{
 };
 use crate::machine::Machine;
 use crate::send;
-use agent_core::InstanceEvent;
 use anyhow::{Context as _, Result};
-use container_runtime::remove_tree;
+use dray_agent_core::InstanceEvent;
 use dray_model::ids::InstanceId;
+use dray_runtime::remove_tree;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use std::path::Path;
 use std::time::Duration;

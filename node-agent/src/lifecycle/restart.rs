@@ -11,13 +11,13 @@ use super::{Lifecycle, lease, watch_after};
 use crate::instance::{InstanceContainer, VolumeContents, active_containers, exit_cause, live, runtime_id};
 use crate::machine::{Machine, blocking};
 use crate::probe;
-use agent_core::InstanceEvent;
-use agent_core::multi_container::{ExitCause, SidecarExit};
 use anyhow::{Context as _, Result};
-use container_checkpoint::SharedNamespaces;
-use container_runtime::{Container, ContainerPhase, ContainerRole};
+use dray_agent_core::InstanceEvent;
+use dray_agent_core::multi_container::{ExitCause, SidecarExit};
+use dray_migration::SharedNamespaces;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
+use dray_runtime::{Container, ContainerPhase, ContainerRole};
 use std::time::Duration;
 use tokio::sync::oneshot;
 

@@ -3,9 +3,9 @@
 //! The sandbox depends only on the manifest and the image, so it is identical on every node.
 
 use anyhow::{Context as _, Result};
-use container_image::ImageFiles;
-use container_runtime::{IdMap, SeedFile, SpecOverrides, open_files, scratch_tmpfs, shared_memory};
+use dray_image::ImageFiles;
 use dray_model::spec::Container;
+use dray_runtime::{IdMap, SeedFile, SpecOverrides, open_files, scratch_tmpfs, shared_memory};
 use std::path::{Path, PathBuf};
 
 /// Paths at which the runtime mounts over the image's files in every container.

@@ -17,12 +17,12 @@ use crate::instance::{
 };
 use crate::machine::{Machine, blocking, searchable_dir};
 use anyhow::{Context as _, Result, ensure};
-use container_checkpoint::restore::TcpRestoreMode;
-use container_checkpoint::verify::VerifyMode;
-use container_runtime::{Bundle, Container, RestoreParams};
+use dray_migration::restore::TcpRestoreMode;
+use dray_migration::verify::VerifyMode;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::sandbox::IoLimits;
+use dray_runtime::{Bundle, Container, RestoreParams};
 use tokio::sync::oneshot;
 
 /// Creates and starts a task's containers from their images. Leftovers of an earlier run, except running

@@ -5,15 +5,15 @@ use super::Lifecycle;
 use super::multi_container::{ContainerRun, task_exit};
 use crate::instance::{InstanceContainer, runtime_id};
 use crate::machine::Machine;
-use agent_core::InstanceEvent;
-use agent_core::backoff::is_stable;
 use anyhow::{Context as _, Result};
-use container_runtime::{
-    Container, ContainerEvents, ContainerExit as ShimExit, ContainerPhase, RequestError, ShimEvent,
-};
+use dray_agent_core::InstanceEvent;
+use dray_agent_core::backoff::is_stable;
 use dray_linux::clock::unix_ms;
 use dray_model::ids::InstanceId;
 use dray_model::task::Exit;
+use dray_runtime::{
+    Container, ContainerEvents, ContainerExit as ShimExit, ContainerPhase, RequestError, ShimEvent,
+};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;

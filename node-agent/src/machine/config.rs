@@ -2,7 +2,7 @@
 
 use crate::files::PathContext as _;
 use anyhow::{Context, Result, ensure};
-use container_checkpoint::verify::VerifyMode;
+use dray_migration::verify::VerifyMode;
 use dray_model::address::ID_RANGE;
 use dray_model::spec::Labels;
 use dray_model::{CpuMillis, MemoryBytes, NodeName, installed};

@@ -2,8 +2,8 @@
 //! to the source code of one tested build, so any other build must pass a self-test first.
 
 use anyhow::{Context as _, Result, ensure};
-use container_checkpoint::criu::Criu;
-use container_checkpoint::validation::check_format;
+use dray_migration::criu::Criu;
+use dray_migration::validation::check_format;
 use std::fs;
 use std::path::Path;
 use std::process::Command;

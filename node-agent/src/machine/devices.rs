@@ -3,8 +3,8 @@
 use super::Machine;
 use super::node_info::read;
 use anyhow::{Context as _, Result, ensure};
-use container_volume::CHOSEN_MINORS;
 use dray_model::devices::{DEVICE_NUMBERS, DeviceRange};
+use dray_volume::CHOSEN_MINORS;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::ops::RangeInclusive;
 

@@ -4,7 +4,7 @@ use super::config::Config;
 use super::node_info::read;
 use crate::files::PathContext as _;
 use anyhow::{Context as _, Result, ensure};
-use container_image::{DiskReserve, UnpackLimits};
+use dray_image::{DiskReserve, UnpackLimits};
 use dray_model::MemoryBytes;
 use procfs::{Current as _, Meminfo};
 

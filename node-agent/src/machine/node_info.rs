@@ -4,8 +4,8 @@ use super::config::Config;
 use super::limits::NodeLimits;
 use crate::files::PathContext as _;
 use anyhow::{Context, Result};
-use container_checkpoint::dirty::DirtyTracking as Tracking;
-use container_checkpoint::preflight::cpu;
+use dray_migration::dirty::DirtyTracking as Tracking;
+use dray_migration::preflight::cpu;
 use dray_model::CpuFeatures;
 use dray_model::migration::DirtyTracking;
 use dray_model::node::COMMON_SETTINGS;
@@ -63,7 +63,7 @@ pub(crate) fn about(config: &Config, bounds: &NodeLimits, criu: &str, cgroup: &s
 }
 
 fn has_firewall() -> bool {
-    let checked = container_network::check_firewall_support();
+    let checked = dray_network::check_firewall_support();
     if let Err(error) = &checked {
         tracing::error!(
             "the firewall is unavailable, so tasks with `allowFrom` or `egress` will not be placed on this node: {error}"

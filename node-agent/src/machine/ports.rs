@@ -2,8 +2,8 @@
 
 use super::Machine;
 use anyhow::Result;
-use container_network::Transport;
-use container_network::encryption::WIREGUARD_PORT;
+use dray_network::Transport;
+use dray_network::encryption::WIREGUARD_PORT;
 use dray_proto::internal::ListeningPortsResponse;
 use procfs::{ProcError, ProcResult, net};
 use std::collections::BTreeSet;

@@ -1,10 +1,10 @@
-//! Keeps the links between volumes and their replicas ([`container_volume::LinkId`]) from one transfer to the next.
+//! Keeps the links between volumes and their replicas ([`dray_volume::LinkId`]) from one transfer to the next.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use container_volume::{BlockSender, ReplicaLink};
+use dray_volume::{BlockSender, ReplicaLink};
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 

@@ -4,12 +4,12 @@
 use crate::instance::{InstanceContainer, Links, local_volume, read_totals};
 use crate::lifecycle::CPU_PERIOD_US;
 use crate::machine::Machine;
-use agent_core::counters::{Counter, Totals};
-use container_runtime::CgroupUsage;
+use dray_agent_core::counters::{Counter, Totals};
 use dray_linux::clock::unix_ms;
 use dray_model::assignment::Assignment;
 use dray_model::image;
 use dray_model::spec::Container;
+use dray_runtime::CgroupUsage;
 use dray_telemetry::{Labels, Scrape, task_labels};
 
 /// Counters, each with its name and help text. Those in microseconds are exported in seconds.
@@ -121,7 +121,7 @@ pub(super) fn add_volumes(scrape: &mut Scrape, machine: &Machine, assignment: &A
         assignment.tasks.values().flat_map(|task| task.volumes.iter().map(|volume| (&task.task, volume)));
     let measured = mounted.filter_map(|(task, volume)| {
         let local = local_volume(machine, &volume.dir);
-        Some((task, &volume.name, container_volume::usage(&local.image(), &local.mount_point()).ok()?))
+        Some((task, &volume.name, dray_volume::usage(&local.image(), &local.mount_point()).ok()?))
     });
     scrape
         .rows(measured, |(task, name, _)| [task_labels(task), vec![("volume", name.to_string())]].concat())

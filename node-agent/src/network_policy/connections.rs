@@ -4,10 +4,10 @@
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
 use anyhow::Result;
-use container_network::{NetNs, Transport, connected_peers};
-use container_runtime::ProcessHandle;
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::catalog::Catalog;
+use dray_network::{NetNs, Transport, connected_peers};
+use dray_runtime::ProcessHandle;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;

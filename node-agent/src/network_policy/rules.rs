@@ -1,12 +1,12 @@
 //! Computes the firewall rules, service table, MTU and WireGuard peers from the node's assignment (desired
 //! state) and the workload catalog. Does no I/O.
 
-use container_network::{FirewallRules, FloatingIpRules, MTU_MIN, PublishedPort, Service, Transport};
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::catalog::{self, Catalog};
 use dray_model::migration::Side;
 use dray_model::peer::Peer;
 use dray_model::spec::{Egress, Port, Protocol, SessionAffinity};
+use dray_network::{FirewallRules, FloatingIpRules, MTU_MIN, PublishedPort, Service, Transport};
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

@@ -4,7 +4,7 @@ use super::locks::ProbeGuard;
 use super::{command, http};
 use crate::instance::InstanceContainer;
 use crate::machine::Machine;
-use agent_core::health::ProbeFailure;
+use dray_agent_core::health::ProbeFailure;
 use dray_model::health::ProbeCheck;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;

@@ -6,7 +6,7 @@ use super::locks::ProbeLocks;
 use crate::handle::NodeHandle;
 use crate::instance::InstanceContainer;
 use crate::machine::Machine;
-use agent_core::health::ProbeFailure;
+use dray_agent_core::health::ProbeFailure;
 use dray_model::assignment::TaskAssignment;
 use dray_model::health::{Hook, ProbeCheck};
 use std::time::Duration;

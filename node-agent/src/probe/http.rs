@@ -2,7 +2,7 @@
 
 use super::check::failure;
 use super::tls;
-use agent_core::health::ProbeFailure;
+use dray_agent_core::health::ProbeFailure;
 use dray_model::health::Scheme;
 use hyper::client::conn::http1::handshake;
 use hyper::{Request, Response, body::Incoming};

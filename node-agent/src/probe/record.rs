@@ -3,8 +3,8 @@
 use crate::files::{read_json, write_json};
 use crate::instance::{ContainerName, InstanceContainer, list_containers};
 use crate::machine::Machine;
-use agent_core::health::{HealthRecord, HealthStatus};
-use agent_core::multi_container::combined_health;
+use dray_agent_core::health::{HealthRecord, HealthStatus};
+use dray_agent_core::multi_container::combined_health;
 use dray_model::ids::InstanceId;
 use std::path::PathBuf;
 use std::time::Duration;

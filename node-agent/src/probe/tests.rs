@@ -2,7 +2,7 @@
 
 use super::check::{check_grpc, connect};
 use super::http;
-use agent_core::health::ProbeFailure;
+use dray_agent_core::health::ProbeFailure;
 use dray_model::health::Scheme;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;

@@ -5,7 +5,7 @@
 //! again until the page store has been drained into them. Pages beyond a reservation spill to disk.
 
 use anyhow::{Context as _, Result};
-use container_checkpoint::PAGE_BYTES;
+use dray_migration::PAGE_BYTES;
 use parking_lot::Mutex;
 use procfs::{Current as _, Meminfo};
 use std::sync::Arc;

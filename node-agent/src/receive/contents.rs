@@ -7,8 +7,8 @@ use crate::instance::{dump_dir, list_containers};
 use crate::machine::Machine;
 use crate::transfer::{Archive, TreeChecksums};
 use anyhow::{Context as _, Result, bail, ensure};
-use container_checkpoint::Checksums;
-use container_checkpoint::verify::has_contents;
+use dray_migration::Checksums;
+use dray_migration::verify::has_contents;
 use dray_model::ids::InstanceId;
 use std::collections::BTreeMap;
 

@@ -8,16 +8,18 @@ use super::volumes::IncomingVolume;
 use crate::instance::{InstanceContainer, archive_of, dump_dir, list_containers, volumes};
 use crate::machine::{ANONYMOUS_MINORS, Machine, any_loop_minor, kernel_id};
 use crate::transfer::Archive;
-use agent_core::identity::{ContainerIdentity, FileIdentity, IdentityRefusal, Renumbering, SourceMounts};
 use anyhow::{Context as _, Result, bail, ensure};
-use container_checkpoint::locks::HeldLock;
-use container_checkpoint::manifest::DumpManifest;
-use container_checkpoint::pages::{MEMFDS_MAX, MemfdKind, SealedStore};
-use container_runtime::{Bundle, Handover};
-use container_volume::{CHOSEN_MINORS, LOOP_MAJOR, LocalReplica, LoopDevice};
+use dray_agent_core::identity::{
+    ContainerIdentity, FileIdentity, IdentityRefusal, Renumbering, SourceMounts,
+};
 use dray_linux::inodes::{create_unnamed, skip_reserved_inodes};
+use dray_migration::locks::HeldLock;
+use dray_migration::manifest::DumpManifest;
+use dray_migration::pages::{MEMFDS_MAX, MemfdKind, SealedStore};
 use dray_model::assignment::VolumeAssignment;
 use dray_model::ids::InstanceId;
+use dray_runtime::{Bundle, Handover};
+use dray_volume::{CHOSEN_MINORS, LOOP_MAJOR, LocalReplica, LoopDevice};
 use parking_lot::Mutex;
 use rustix::fs::{minor, stat};
 use std::collections::BTreeMap;

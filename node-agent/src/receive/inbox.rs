@@ -23,12 +23,12 @@ use crate::transfer::{
     payload,
 };
 use anyhow::{Context as _, Result, bail, ensure};
-use container_checkpoint::files::sync;
-use container_checkpoint::pages::{PageStore, SealedStore};
-use container_volume::LinkId;
+use dray_migration::files::sync;
+use dray_migration::pages::{PageStore, SealedStore};
 use dray_model::spec::Verification;
 use dray_proto::internal::migrate_response::Message as ResponseMessage;
 use dray_proto::internal::{MigrateChunk, MigrateRequest, MigrateResponse, MigrateVolume};
+use dray_volume::LinkId;
 use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::PathBuf;

@@ -4,12 +4,12 @@
 //! layer. Only the numbers come from the source: the contents are this node's verified ones.
 
 use crate::machine::{Machine, private_dir};
-use agent_core::identity::ContainerIdentity;
 use anyhow::{Context as _, Result, ensure};
-use container_checkpoint::files::copy_with_inodes;
-use container_image::{inode_checksum, rebuild_layer};
-use container_runtime::Bundle;
-use container_volume::LayerDisk;
+use dray_agent_core::identity::ContainerIdentity;
+use dray_image::{inode_checksum, rebuild_layer};
+use dray_migration::files::copy_with_inodes;
+use dray_runtime::Bundle;
+use dray_volume::LayerDisk;
 use std::collections::BTreeMap;
 
 /// Replaces the layers of a prepared container that differ from the source's.

@@ -7,18 +7,16 @@ use crate::instance::{
 };
 use crate::lifecycle::{self, PacketBuffers};
 use crate::machine::Machine;
-use agent_core::InstanceEvent;
 use anyhow::{Context as _, Result, bail};
-use container_checkpoint::files::sync;
-use container_checkpoint::loopback;
-use container_runtime::{
-    Adopted, Container, ContainerPhase, Handover, ProcessHandle, RestoreHook, ShimEvent,
-};
+use dray_agent_core::InstanceEvent;
 use dray_linux::clock::unix_us;
+use dray_migration::files::sync;
+use dray_migration::loopback;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::Side;
 use dray_model::task::Exit;
+use dray_runtime::{Adopted, Container, ContainerPhase, Handover, ProcessHandle, RestoreHook, ShimEvent};
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;

@@ -3,7 +3,7 @@
 use crate::instance::{TaskDemand, dump_free_bytes, local_volume};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result, ensure};
-use container_checkpoint::preflight::{Blocker, TargetCapacity, TargetResource};
+use dray_migration::preflight::{Blocker, TargetCapacity, TargetResource};
 use dray_model::VolumeDir;
 use dray_model::assignment::VolumeAction;
 use dray_model::node::is_older;

@@ -8,9 +8,9 @@ use crate::instance::{InstanceContainer, list_containers};
 use crate::machine::Machine;
 use crate::transfer::{Pages, STORE_QUEUE_CAPACITY, announced_memfd, container_and_pid, decode, ranges};
 use anyhow::{Context as _, Result, ensure};
-use container_checkpoint::PAGE_BYTES;
-use container_checkpoint::pages::{IncomingMemfd, PageStore};
-use container_checkpoint::preflight::TargetRequirements;
+use dray_migration::PAGE_BYTES;
+use dray_migration::pages::{IncomingMemfd, PageStore};
+use dray_migration::preflight::TargetRequirements;
 use dray_model::ids::InstanceId;
 use dray_proto::internal::{MigrateCarried, MigrateDrop, MigrateMemfd, MigrateMissing, MigratePages};
 use std::collections::BTreeMap;
@@ -224,7 +224,7 @@ fn check_size_limit<'a>(stores: impl IntoIterator<Item = &'a PageStore>, needs_b
 #[cfg(test)]
 mod tests {
     use super::*;
-    use container_checkpoint::{Ranges, Span};
+    use dray_migration::{Ranges, Span};
 
     #[test]
     fn oversized_transfer_is_rejected() {

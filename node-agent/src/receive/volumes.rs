@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use anyhow::{Result, ensure};
-use container_volume::{BlockSender, LocalReplica, LoopDevice, VolumeReplicaError};
 use dray_linux::mount::link_across_mounts;
 use dray_model::assignment::{VolumeAction, VolumeAssignment};
+use dray_volume::{BlockSender, LocalReplica, LoopDevice, VolumeReplicaError};
 
 use super::MigrationTarget;
 use super::unpack::IncomingTask;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use container_volume::read_into_cache;
 use dray_model::assignment::{MigrationAssignment, TaskAssignment};
+use dray_volume::read_into_cache;
 
 use super::MigrationTarget;
 use super::requirements::free_task_memory;

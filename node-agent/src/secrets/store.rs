@@ -14,13 +14,13 @@ use super::FetchedSecrets;
 use crate::files::PathContext as _;
 use crate::machine::private_dir;
 use anyhow::{Context as _, Result, ensure};
-use container_runtime::{Mount, bind_shared, remove_tree};
 use dray_linux::file::replace_file;
 use dray_linux::mount::is_mount_point;
 use dray_model::ids::InstanceId;
 use dray_model::secret::{SecretFile, SecretRef, fits_variable};
 use dray_model::spec::Container;
 use dray_proto::internal::SecretContent;
+use dray_runtime::{Mount, bind_shared, remove_tree};
 use prost::Message as _;
 use rustix::mount::{MountFlags, mount};
 use std::collections::BTreeMap;
@@ -123,7 +123,7 @@ fn cache_file(dir: &Path, source: &SecretRef) -> PathBuf {
     dir.join("cache").join(format!("{:016x}", source.pin.unwrap_or_default()))
 }
 
-/// Encodes a container's secret environment variables for [`container_runtime::Bundle::secret_env`].
+/// Encodes a container's secret environment variables for [`dray_runtime::Bundle::secret_env`].
 fn variables(container: &Container, contents: &SecretValues) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     for variable in &container.env {

@@ -5,7 +5,7 @@
 //! page, or it would restore data that the task has discarded. This module does no I/O; [`super::memory`]
 //! does the sending.
 
-use container_checkpoint::Ranges;
+use dray_migration::Ranges;
 use std::collections::BTreeMap;
 
 /// Tracks which memory pages the migration's target has, for all processes of a task. Keyed by process number
@@ -138,7 +138,7 @@ impl ProcessPages {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use container_checkpoint::{PAGE_BYTES, Span};
+    use dray_migration::{PAGE_BYTES, Span};
     use proptest::prelude::*;
 
     /// A process's memory, as page number to content. Content 0 is a zero page.

@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 use bytes::BytesMut;
-use container_checkpoint::dirty::PageBatch;
-use container_checkpoint::{Ranges, Span};
+use dray_migration::dirty::PageBatch;
+use dray_migration::{Ranges, Span};
 
 use crate::transfer::{CHUNK_BYTES, Outbox, OutboxItem, Pages};
 

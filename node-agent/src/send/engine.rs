@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use checkpoint_prerestore::{Error, Source, Unsupported};
-use container_checkpoint::preflight::Blocker;
+use dray_migration::preflight::Blocker;
 use dray_model::migration::{DirtyTracking, MigrationParams};
 use dray_model::spec::MigrationEngine;
+use dray_prerestore::{Error, Source, Unsupported};
 
 use super::memory::MemorySender;
 use super::pre_restore::{PreRestoreSender, open_source};

@@ -9,8 +9,8 @@ use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use agent_core::InstanceEvent;
 use anyhow::anyhow;
+use dray_agent_core::InstanceEvent;
 use dray_model::ids::InstanceId;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};

@@ -7,14 +7,14 @@
 use super::{MigrationSource, handover};
 use crate::instance::{FreezePriority, InstanceMap};
 use anyhow::{Context as _, Result};
-use container_checkpoint::preflight::ObjectCounts;
-use container_checkpoint::{HeldDump, PostDumpAction};
-use container_network::IncomingBuffer;
 use dray_linux::background::drop_in_background;
+use dray_migration::preflight::ObjectCounts;
+use dray_migration::{HeldDump, PostDumpAction};
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{DirtyTracking, Side};
 use dray_model::spec::MigrationEngine;
+use dray_network::IncomingBuffer;
 use std::any::Any;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,7 +29,7 @@ pub(super) struct FrozenContainer {
     pub(super) cost: Option<FreezeCost>,
     /// The container's frozen volumes. Dropping them thaws the filesystems; until then the container can
     /// neither run nor exit.
-    pub(super) volumes: Vec<container_volume::VolumeFreezeGuard>,
+    pub(super) volumes: Vec<dray_volume::VolumeFreezeGuard>,
     /// Dropped after the volumes, because CRIU's rollback may write to them.
     pub(super) dump: Option<HeldTask>,
 }
@@ -171,7 +171,7 @@ async fn release_locks(source: &MigrationSource, id: &InstanceId) -> Result<()> 
 }
 
 /// Thaws frozen volumes on a worker thread, because thawing waits for the disk.
-pub(super) async fn thaw_volumes(volumes: Vec<container_volume::VolumeFreezeGuard>) {
+pub(super) async fn thaw_volumes(volumes: Vec<dray_volume::VolumeFreezeGuard>) {
     if !volumes.is_empty() {
         // A panic is ignored: a restarted agent thaws the volumes.
         let _ = spawn_blocking(move || drop(volumes)).await;

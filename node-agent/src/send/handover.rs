@@ -2,12 +2,12 @@
 
 use crate::instance::{active_containers, volumes, writable_dir};
 use crate::machine::Machine;
-use agent_core::identity::SourceMounts;
 use anyhow::{Context as _, Result};
-use container_checkpoint::locks::{HeldLock, LockKind, held_locks};
-use container_runtime::Handover;
+use dray_agent_core::identity::SourceMounts;
+use dray_migration::locks::{HeldLock, LockKind, held_locks};
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::ids::InstanceId;
+use dray_runtime::Handover;
 
 /// Describes a task's mounts, if this node may hand them over.
 pub(super) fn offer(

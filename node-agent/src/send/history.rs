@@ -1,6 +1,6 @@
 //! Measurements from earlier migrations, used to estimate the next migration's freeze time.
 
-use container_checkpoint::preflight::{Blocker, ObjectCounts};
+use dray_migration::preflight::{Blocker, ObjectCounts};
 use dray_model::NodeName;
 use dray_model::ids::TaskId;
 use dray_model::spec::MigrationEngine;

@@ -2,13 +2,13 @@
 
 use crate::instance::{InstanceContainer, volumes};
 use crate::machine::{Machine, kernel_id};
-use agent_core::identity::{ContainerIdentity, FileIdentity, FilesystemIdentity, Renumbering};
 use anyhow::{Context as _, Result, ensure};
-use container_checkpoint::files::{TMPFS_INODE_MAX, TreeSender, list_inodes};
-use container_checkpoint::preflight::{find_lucene_lock, find_sensitive_file};
-use container_image::inode_checksum;
-use container_runtime::Filesystem;
+use dray_agent_core::identity::{ContainerIdentity, FileIdentity, FilesystemIdentity, Renumbering};
+use dray_image::inode_checksum;
+use dray_migration::files::{TMPFS_INODE_MAX, TreeSender, list_inodes};
+use dray_migration::preflight::{find_lucene_lock, find_sensitive_file};
 use dray_model::ids::InstanceId;
+use dray_runtime::Filesystem;
 use rustix::fs::{minor, stat};
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -4,7 +4,7 @@
 use super::MigrationSource;
 use crate::instance::InstanceContainer;
 use anyhow::Result;
-use container_checkpoint::preflight::Blocker;
+use dray_migration::preflight::Blocker;
 use dray_model::ids::InstanceId;
 
 impl MigrationSource {

@@ -28,19 +28,19 @@ use super::{MigrationSource, stop_and_copy, thaw};
 use crate::instance::lift_io_limits;
 use crate::machine::{Machine, blocking};
 use crate::transfer::{CHUNK_BYTES, PageStreamWriter};
-use agent_core::InstanceEvent;
-use agent_core::connections::ConnectionScaler;
-use agent_core::converge::{PrecopyController, PrecopyPolicy};
 use anyhow::{Context as _, Result, anyhow, ensure};
-use checkpoint_prerestore::Unsupported;
-use container_checkpoint::dirty::{DirtyPageTracker, DirtyTracking};
-use container_checkpoint::verify::VerifyMode;
+use dray_agent_core::InstanceEvent;
+use dray_agent_core::connections::ConnectionScaler;
+use dray_agent_core::converge::{PrecopyController, PrecopyPolicy};
 use dray_linux::clock::unix_ms;
+use dray_migration::dirty::{DirtyPageTracker, DirtyTracking};
+use dray_migration::verify::VerifyMode;
 use dray_model::NodeName;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{FreezeTrigger, MigrationParams, MigrationStats};
 use dray_model::spec::{MigrationEngine, MigrationMode, OnTimeout};
+use dray_prerestore::Unsupported;
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -283,7 +283,7 @@ impl OutgoingTransfer<'_> {
                 let mut fallback = self.fallback(criu);
                 let has_failed = self.source.aborted_pre_restores.take(self.id).is_some();
                 if has_failed && matches!(fallback, Fallback::Criu(_)) {
-                    return fallback.take(&checkpoint_prerestore::Error::from(Unsupported::Aborted).into());
+                    return fallback.take(&dray_prerestore::Error::from(Unsupported::Aborted).into());
                 }
 
                 // Lets tests on one kernel replace the vDSO.
@@ -458,7 +458,7 @@ impl OutgoingTransfer<'_> {
             let (packets, mut kept) = match *task {
                 TaskState::Retryable(packets, kept) => (packets, kept),
                 TaskState::Running => {
-                    if cause.is::<checkpoint_prerestore::Error>() {
+                    if cause.is::<dray_prerestore::Error>() {
                         source.aborted_pre_restores.put(self.id, ());
                     }
                     return Err(failed_while_running(cause));
@@ -474,7 +474,7 @@ impl OutgoingTransfer<'_> {
             thawed.map_err(|cause| TransferFailure::new(cause, true))?;
             self.candidate.clear_dumps().map_err(failed_while_running)?;
 
-            unsupported += u32::from(cause.is::<checkpoint_prerestore::Error>());
+            unsupported += u32::from(cause.is::<dray_prerestore::Error>());
             if unsupported == PRE_RESTORE_ATTEMPTS {
                 self.fall_back_from_freeze(&mut kept.engine, &cause, is_reported.load(Ordering::Relaxed))
                     .map_err(failed_while_running)?;

@@ -8,11 +8,11 @@ use crate::instance::{InstanceContainer, active_containers};
 use crate::machine::{Machine, blocking};
 use crate::rpc::{self, ResponseSender, ResponseStream};
 use crate::transfer::{Pacer, Pages, PostcopyError, encode, process_number, ranges};
-use agent_core::compression::AdaptiveCompression;
 use anyhow::{Context as _, anyhow};
-use container_checkpoint::dirty::{PageBatch, processes, read_pages};
-use container_checkpoint::freezer::FreezerError;
-use container_checkpoint::{Freezer, Ranges, Span};
+use dray_agent_core::compression::AdaptiveCompression;
+use dray_migration::dirty::{PageBatch, processes, read_pages};
+use dray_migration::freezer::FreezerError;
+use dray_migration::{Freezer, Ranges, Span};
 use dray_model::NodeName;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::{Epoch, InstanceId, MigrationId};
@@ -187,7 +187,7 @@ fn read(processes: &BTreeMap<u32, i32>, process: u32, wanted: &Ranges) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
-    use container_checkpoint::dirty::PageReadError;
+    use dray_migration::dirty::PageReadError;
     use std::io;
     use tonic::Code;
 

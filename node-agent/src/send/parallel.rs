@@ -3,7 +3,7 @@
 
 use super::stream::MigrationStream;
 use crate::machine::Machine;
-use agent_core::connections::ConnectionScaler;
+use dray_agent_core::connections::ConnectionScaler;
 use dray_model::assignment::MigrationAssignment;
 use std::cell::{Cell, RefCell};
 use std::time::Instant;

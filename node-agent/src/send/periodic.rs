@@ -9,9 +9,9 @@ use super::MigrationSource;
 use super::engine::EngineChoice;
 use super::task::{DumpCandidate, blocks};
 use crate::machine::Machine;
-use agent_core::{InstanceEvent, StatusReports};
 use anyhow::Result;
-use container_checkpoint::preflight::{Blocker, summarize};
+use dray_agent_core::{InstanceEvent, StatusReports};
+use dray_migration::preflight::{Blocker, summarize};
 use dray_model::assignment::TaskReport;
 use dray_model::ids::InstanceId;
 use dray_model::migration::predicted_freeze_limit_ms;
@@ -196,7 +196,7 @@ fn find_blockers(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use container_checkpoint::preflight::{Name, ProcessCondition};
+    use dray_migration::preflight::{Name, ProcessCondition};
 
     #[test]
     fn slow_check_delays_only_its_own_task() {

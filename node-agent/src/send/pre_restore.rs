@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 
 use anyhow::{Result, ensure};
-use checkpoint_prerestore::{Error, Sink, Source, SourceSpec, Unsupported, Update};
-use container_checkpoint::SharedNamespaces;
-use container_checkpoint::dirty::{DirtyTracking, PageBatch};
-use container_runtime::security_context;
+use dray_migration::SharedNamespaces;
+use dray_migration::dirty::{DirtyTracking, PageBatch};
+use dray_prerestore::{Error, Sink, Source, SourceSpec, Unsupported, Update};
+use dray_runtime::security_context;
 
 use super::batcher::{PageBatcher, PageRoute};
 use super::memory::{PART_BYTES_MAX, PART_BYTES_MIN};

@@ -19,17 +19,17 @@ use super::trees::FileSender;
 use crate::clock::micros;
 use crate::instance::{lift_io_limits, may_warm_up};
 use crate::transfer::OutboxItem;
-use agent_core::InstanceEvent;
-use agent_core::connections::ConnectionScaler;
-use agent_core::converge::{
+use anyhow::{Result, anyhow, bail, ensure};
+use dray_agent_core::InstanceEvent;
+use dray_agent_core::connections::ConnectionScaler;
+use dray_agent_core::converge::{
     FileMeasurement, PrecopyAction, PrecopyController, PrecopyDecision, RoundMeasurement,
 };
-use anyhow::{Result, anyhow, bail, ensure};
-use checkpoint_prerestore::Unsupported;
-use container_checkpoint::preflight::ObjectCounts;
+use dray_migration::preflight::ObjectCounts;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::{InstanceId, MigrationId};
 use dray_model::migration::{FreezeTrigger, PreCopyRound};
+use dray_prerestore::Unsupported;
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -259,9 +259,7 @@ impl Precopy {
         let scale_and_continue =
             || should_continue() && (is_ordered || scaler.as_ref().is_none_or(StreamScaler::sample));
         match self.engine.send_while(part_bytes, &scale_and_continue) {
-            Err(cause)
-                if matches!(cause.downcast_ref(), Some(checkpoint_prerestore::Error::Unsupported(_))) =>
-            {
+            Err(cause) if matches!(cause.downcast_ref(), Some(dray_prerestore::Error::Unsupported(_))) => {
                 self.fall_back(&cause)?
             }
             sent => sent?,
@@ -299,7 +297,7 @@ impl Precopy {
     fn send_mount_points(&mut self, round: u32, should_continue: &dyn Fn() -> bool) -> Result<()> {
         self.trees.send_trees_while(should_continue)?;
         if !should_continue() {
-            return self.fall_back(&checkpoint_prerestore::Error::from(Unsupported::NoTime).into());
+            return self.fall_back(&dray_prerestore::Error::from(Unsupported::NoTime).into());
         }
 
         self.stream.outbox.put(OutboxItem::round(round))?;

@@ -2,7 +2,7 @@
 
 use crate::clock::micros;
 use crate::transfer::{LiveProgress, Outbox, Transfers};
-use agent_core::converge::PrecopyDecision;
+use dray_agent_core::converge::PrecopyDecision;
 use dray_model::ids::MigrationId;
 use dray_model::migration::TransferStatus;
 

@@ -6,21 +6,21 @@ use crate::instance::{
     recreate_dir, volumes,
 };
 use crate::machine::{Machine, share_seen_by};
-use agent_core::identity::FileIdentity;
 use anyhow::{Context as _, Result, anyhow, ensure};
-use container_checkpoint::dirty::MountPoints;
-use container_checkpoint::preflight::{
+use dray_agent_core::identity::FileIdentity;
+use dray_linux::mount_view::MountView;
+use dray_migration::dirty::MountPoints;
+use dray_migration::preflight::{
     Blocker, PreflightError, PreflightReport, TargetRequirements, check_memory_limit, confirm_blockers,
     confirm_shared_locks, find_overwritten_mapping, find_shared_locks, find_shared_open_file,
     have_unix_connection, inspect, inspect_frozen, inspect_passively, quick_inspect, summarize, wait_for_aio,
 };
-use container_checkpoint::{DumpSpec, Freezer, SharedNamespaces, watches};
-use container_runtime::{Adopted, Container, MountBacking, ShimState};
-use dray_linux::mount_view::MountView;
+use dray_migration::{DumpSpec, Freezer, SharedNamespaces, watches};
 use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{DirtyTracking, MigrationParams};
 use dray_model::spec::{HostPath, MigrationEngine, Verification};
+use dray_runtime::{Adopted, Container, MountBacking, ShimState};
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -381,7 +381,7 @@ mod tests {
     fn image_size_excludes_precopied_memory() {
         let report = PreflightReport {
             blockers: Vec::new(),
-            counts: container_checkpoint::preflight::ObjectCounts { processes: 2, ..Default::default() },
+            counts: dray_migration::preflight::ObjectCounts { processes: 2, ..Default::default() },
             resident_bytes: 1 << 30,
             shared_bytes: 5,
             huge_bytes: 70,

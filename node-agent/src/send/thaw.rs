@@ -4,13 +4,13 @@ use super::frozen::{self, FrozenContainer};
 use super::{MigrationSource, lift_throttle};
 use crate::instance::{InstanceContainer, active_containers, live, remove_dump};
 use crate::machine::Machine;
-use agent_core::InstanceEvent;
 use anyhow::Result;
-use container_checkpoint::traced::wait_untraced;
-use container_checkpoint::{PostDumpAction, chroot, sockets};
-use container_network::IncomingBuffer;
-use container_runtime::Adopted;
+use dray_agent_core::InstanceEvent;
+use dray_migration::traced::wait_untraced;
+use dray_migration::{PostDumpAction, chroot, sockets};
 use dray_model::ids::InstanceId;
+use dray_network::IncomingBuffer;
+use dray_runtime::Adopted;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 

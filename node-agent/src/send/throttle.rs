@@ -11,8 +11,8 @@ use crate::instance::{
 };
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
-use container_runtime::{Cgroup, CpuQuota};
 use dray_model::ids::InstanceId;
+use dray_runtime::{Cgroup, CpuQuota};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 

@@ -13,8 +13,8 @@ use crate::checkpoint::{
 use crate::clock::micros;
 use crate::machine::blocking;
 use crate::rpc::{self, ResponseSender};
-use agent_core::InstanceEvent;
 use anyhow::{Context as _, Result, anyhow, bail};
+use dray_agent_core::InstanceEvent;
 use dray_linux::clock::unix_us;
 use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
 use dray_model::checkpoint::{CheckpointFile, CheckpointStats};

@@ -1,8 +1,8 @@
 //! Negotiates the transfer protocol version for a migration.
 
 use crate::transfer::versions;
-use agent_core::versions::{TransferPeer, VersionRange, negotiate};
 use anyhow::{Context as _, Result};
+use dray_agent_core::versions::{TransferPeer, VersionRange, negotiate};
 use dray_model::NodeName;
 use dray_proto::internal::OfferResponse;
 

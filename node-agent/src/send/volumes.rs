@@ -12,12 +12,12 @@ use crate::machine::volume_links::{SenderGuard, unshared};
 use crate::rpc::chunk_reader;
 use crate::transfer::{Archive, Outbox, OutboxItem, PAGE_CACHE_BYTES_MAX, PageCache, TreeChecksums};
 use anyhow::{Context as _, Result, bail};
-use container_checkpoint::Checksums;
-use container_checkpoint::watches::watched_devices;
-use container_volume::{VolumeFreezeGuard, compared_bytes, freeze, list_cached};
+use dray_migration::Checksums;
+use dray_migration::watches::watched_devices;
 use dray_model::assignment::VolumeAction;
 use dray_proto::internal::MigrateVolume;
 use dray_proto::internal::migrate_request::Message;
+use dray_volume::{VolumeFreezeGuard, compared_bytes, freeze, list_cached};
 use std::io::Write as _;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -201,7 +201,7 @@ impl VolumeSender {
     }
 
     /// Fault injection: omits the latest volume writes from the migration. See
-    /// [`container_volume::BlockSender::lose_pending_writes`].
+    /// [`dray_volume::BlockSender::lose_pending_writes`].
     pub(super) fn lose_pending_writes(&mut self) -> Result<()> {
         Ok(self.0.iter_mut().try_for_each(|volume| volume.source.lose_pending_writes())?)
     }

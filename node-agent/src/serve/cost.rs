@@ -12,9 +12,9 @@
 
 use crate::clock::micros;
 use crate::send::PastCosts;
-use agent_core::converge::ASSUMED_BANDWIDTH;
-use agent_core::rate::time;
-use container_checkpoint::preflight::PreflightReport;
+use dray_agent_core::converge::ASSUMED_BANDWIDTH;
+use dray_agent_core::rate::time;
+use dray_migration::preflight::PreflightReport;
 use dray_model::migration::{DirtyTracking, MigrationParams};
 use dray_model::spec::MigrationEngine;
 use dray_proto::time::from_us;

@@ -4,7 +4,7 @@ use crate::images::{self, Images};
 use crate::machine::{Machine, blocking};
 use crate::rpc;
 use anyhow::{Context as _, Result, ensure};
-use container_image::{ImageConfig, ImageReference, ImportError, ImportOptions, ImportedImage};
+use dray_image::{ImageConfig, ImageReference, ImportError, ImportOptions, ImportedImage};
 use dray_proto::internal::{StoredImage, StoredImages};
 use dray_proto::v1::ImportImageRequest;
 use dray_proto::v1::import_image_request::Message;

@@ -6,7 +6,7 @@ use crate::images::{self, ProgressTracker, registry};
 use crate::machine::Machine;
 use crate::rpc::{self, CHUNK_BYTES, ResponseStream, chunk_writer, stream_from_thread};
 use anyhow::{Result, ensure};
-use container_image::{Digest, ImageReference};
+use dray_image::{Digest, ImageReference};
 use dray_proto::internal::node_image_event::Event;
 use dray_proto::internal::node_image_service_server::NodeImageService;
 use dray_proto::status::Reason;

@@ -8,9 +8,9 @@ use crate::receive::{
 };
 use crate::rpc;
 use crate::send::choose_version;
-use agent_core::versions::VersionRange;
 use anyhow::{Context as _, Result};
-use container_checkpoint::preflight::Blocker;
+use dray_agent_core::versions::VersionRange;
+use dray_migration::preflight::Blocker;
 use dray_model::NodeName;
 use dray_model::assignment::Assignment;
 use dray_proto::internal::{OfferRequest, OfferResponse, TransferVersions};
@@ -44,7 +44,7 @@ fn offer(machine: &Machine, assignment: &Assignment, request: &OfferRequest) -> 
         findings: unmet.iter().map(lack).collect(),
         versions: Some(TransferVersions { oldest, newest }),
         stored_volume_bytes: stored_volume_bytes(machine, &assignment.volumes, &demand),
-        vdso: checkpoint_prerestore::vdso_image().unwrap_or_default().into(),
+        vdso: dray_prerestore::vdso_image().unwrap_or_default().into(),
         ..OfferResponse::default()
     };
 
@@ -131,7 +131,7 @@ pub(super) fn finding(severity: Severity, check: &str, message: impl Display) ->
 mod tests {
     use super::*;
     use anyhow::anyhow;
-    use container_checkpoint::preflight::TargetResource;
+    use dray_migration::preflight::TargetResource;
 
     #[test]
     fn unmet_needs_block_and_unreachable_target_warns() {

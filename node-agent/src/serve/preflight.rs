@@ -10,7 +10,7 @@ use crate::send::{
     DumpCandidate, EXEC_GRACE, EngineChoice, MigrationSource, PastCosts, USE_AUTO, blocks, is_plain_precopy,
 };
 use anyhow::Result;
-use container_checkpoint::preflight::{Blocker, PreflightReport};
+use dray_migration::preflight::{Blocker, PreflightReport};
 use dray_model::NodeName;
 use dray_model::assignment::Assignment;
 use dray_model::ids::{Epoch, InstanceId, TaskId};

@@ -3,10 +3,10 @@
 use super::AgentService;
 use crate::instance::{InstanceContainer, runtime_id};
 use crate::rpc;
-use container_runtime::{Adopted, Container, ContainerPhase, ShimState};
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::ids::TaskId;
 use dray_model::spec;
+use dray_runtime::{Adopted, Container, ContainerPhase, ShimState};
 use tonic::Status;
 
 /// The container selected by a request, in a task assigned to this node.
@@ -16,7 +16,7 @@ pub(super) struct SelectedContainer {
     pub(super) task: TaskAssignment,
     pub(super) spec: spec::Container,
     /// The container's name in the runtime.
-    pub(super) name: container_runtime::InstanceId,
+    pub(super) name: dray_runtime::InstanceId,
 }
 
 impl SelectedContainer {

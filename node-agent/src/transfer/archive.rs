@@ -1,17 +1,17 @@
 //! Archives: the named byte streams of a migration, split into chunks. They carry all of a container's state
 //! except its memory pages: metadata, CRIU images, writable layer, logs, volumes and tmpfs mounts.
 //!
-//! Archive contents have their own checksums (see [`container_checkpoint::files`]). This module only ensures
+//! Archive contents have their own checksums (see [`dray_migration::files`]). This module only ensures
 //! that a broken stream is an error and is never mistaken for a short archive.
 
 use super::coding::decompress;
 use super::{CHUNK_BYTES, Outbox, OutboxItem};
-use agent_core::counters::Totals;
-use agent_core::health::HealthRecord;
-use agent_core::multi_container::ExitedContainer;
 use anyhow::{Result, bail};
 use bytes::Bytes;
-use container_network::Flow;
+use dray_agent_core::counters::Totals;
+use dray_agent_core::health::HealthRecord;
+use dray_agent_core::multi_container::ExitedContainer;
+use dray_network::Flow;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -49,10 +49,10 @@ pub(crate) struct SidecarMetadata {
 
 /// Checksums of a migrating task's file trees and volumes, keyed by the name of the archive that carries
 /// each.
-pub(crate) type TreeChecksums = BTreeMap<String, container_checkpoint::Checksums>;
+pub(crate) type TreeChecksums = BTreeMap<String, dray_migration::Checksums>;
 
 /// What the source has cached of each of a task's volumes.
-pub(crate) type PageCache = BTreeMap<String, container_volume::CachedFiles>;
+pub(crate) type PageCache = BTreeMap<String, dray_volume::CachedFiles>;
 
 /// The source leaves out a larger [`PageCache`].
 pub(crate) const PAGE_CACHE_BYTES_MAX: u64 = 16 << 20;

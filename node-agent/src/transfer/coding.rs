@@ -4,9 +4,9 @@
 //! the data must fill them exactly, and the checksum must match both.
 
 use super::CHUNK_BYTES;
-use agent_core::compression::{AdaptiveCompression, ChunkEncoding};
 use bytes::Bytes;
-use container_checkpoint::{PAGE_BYTES, Ranges, Span};
+use dray_agent_core::compression::{AdaptiveCompression, ChunkEncoding};
+use dray_migration::{PAGE_BYTES, Ranges, Span};
 use dray_proto::internal::{Coding, MigratePages, PageRun};
 use std::time::Instant;
 

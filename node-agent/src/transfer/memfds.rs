@@ -1,6 +1,6 @@
 //! Converts the announcement of a pre-copied memfd or deleted file to and from its message.
 
-use container_checkpoint::pages::{MemfdKind, MemfdOrigin};
+use dray_migration::pages::{MemfdKind, MemfdOrigin};
 use dray_proto::internal::MigrateMemfd;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;

@@ -4,10 +4,10 @@ use super::archive::Archive;
 use super::coding::{self, Pages};
 use super::{ArchiveWriter, ENCODER_QUEUE_CAPACITY, PRE_RESTORE_ARCHIVE, STREAM_QUEUE_CAPACITY};
 use crate::clock::micros;
-use agent_core::compression::AdaptiveCompression;
-use agent_core::rate_limit::RateLimiter;
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
+use dray_agent_core::compression::AdaptiveCompression;
+use dray_agent_core::rate_limit::RateLimiter;
 use dray_model::migration::TransferBytes as SentBytes;
 use dray_proto::internal::migrate_request::Message;
 use dray_proto::internal::{MigrateChunk, MigrateEnd, MigrateRequest, MigrateRound};
@@ -408,7 +408,7 @@ impl Pacer {
 mod tests {
     use super::*;
     use crate::transfer::{ArchivePart, ArchiveReader, CHUNK_BYTES};
-    use container_checkpoint::Ranges;
+    use dray_migration::Ranges;
     use dray_proto::internal::{MigrateDrop, MigrateForget};
     use std::io::{Read, Write};
 

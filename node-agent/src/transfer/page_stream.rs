@@ -13,9 +13,9 @@ use std::io;
 use std::mem::take;
 use std::time::{Duration, Instant};
 
-use agent_core::compression::AdaptiveCompression;
 use anyhow::{Context as _, Result, ensure};
 use bytes::{Buf, BufMut as _, BytesMut};
+use dray_agent_core::compression::AdaptiveCompression;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::MigrationId;
 use dray_proto::internal::MigratePages;
@@ -166,7 +166,7 @@ fn frame(mut message: MigratePages) -> Result<impl Buf> {
 
 #[cfg(test)]
 mod tests {
-    use container_checkpoint::{Ranges, Span};
+    use dray_migration::{Ranges, Span};
 
     use super::*;
 

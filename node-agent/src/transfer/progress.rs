@@ -1,7 +1,7 @@
 //! Progress of running migrations, which the leader shows to users.
 
 use super::Outbox;
-use agent_core::rate::rate;
+use dray_agent_core::rate::rate;
 use dray_model::ids::MigrationId;
 use dray_model::migration::TransferStatus;
 use std::collections::BTreeMap;

@@ -10,17 +10,17 @@
 //! reader is, the spool uses at most [`SPOOL_MEMORY_BYTES`] of memory, and a snapshot is at most about four
 //! times the size of the volumes.
 //!
-//! Format (little-endian): any number of rounds (see `container_volume`), each preceded by its volume's index
+//! Format (little-endian): any number of rounds (see `dray_volume`), each preceded by its volume's index
 //! (4 bytes); then [`END_MARKER`] and the snapshot time in Unix milliseconds (8 bytes).
 
 use crate::instance::{LocalVolume, UnlimitedIo, local_volume};
 use crate::machine::Machine;
 use crate::machine::volume_links::SenderGuard;
 use anyhow::{Context as _, Result, ensure};
-use container_image::DiskReserve;
-use container_volume::{self as volume, BlockSender, ImageAtRest, VolumeFreezeGuard};
+use dray_image::DiskReserve;
 use dray_linux::clock::unix_ms;
 use dray_model::VolumeDir;
+use dray_volume::{self as volume, BlockSender, ImageAtRest, VolumeFreezeGuard};
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;

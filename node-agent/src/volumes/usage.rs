@@ -6,12 +6,12 @@
 use super::VolumeService;
 use crate::instance::local_volume;
 use crate::machine::Machine;
-use agent_core::disk::{ballast_bytes, is_under_pressure};
-use container_volume::{usage, usage_at_rest};
+use dray_agent_core::disk::{ballast_bytes, is_under_pressure};
 use dray_model::assignment::Assignment;
 use dray_model::migration::Side;
 use dray_proto::internal::MeasureVolumesResponse;
 use dray_proto::v1::VolumeUsage;
+use dray_volume::{usage, usage_at_rest};
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::File;
 use std::io;

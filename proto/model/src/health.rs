@@ -1,7 +1,7 @@
 //! Container health checks and lifecycle hooks.
 //!
 //! A running process may still be unable to serve: it is starting up, has lost its database, or hangs. Probes
-//! detect this, and `agent-core` decides how to act on their results.
+//! detect this, and `dray-agent-core` decides how to act on their results.
 
 use crate::duration;
 use serde::{Deserialize, Serialize};

@@ -18,7 +18,7 @@
 //! A task with a longer lease restarts elsewhere only when the leader has seen its node lost for that long.
 //!
 //! **When all schedulers are down**, containers must keep running. An agent renews its own lease if more than
-//! half of all nodes have long heard from no leader (`agent_core::fence`). So a leader declares a node lost
+//! half of all nodes have long heard from no leader (`dray_agent_core::fence`). So a leader declares a node lost
 //! only while it has been in contact, for longer than a lease, with at least half of the nodes that this node
 //! knows, and has proof that they have heard it lately. Any majority includes one of them.
 //!

@@ -3,12 +3,12 @@
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
 use dray_model::ids::NodeName;
-use prost_raft::Message as _;
-use scheduler_core::membership::MembershipChange;
-use scheduler_core::replica::{
+use dray_scheduler_core::membership::MembershipChange;
+use dray_scheduler_core::replica::{
     Effects, FatalError, LeadershipLost, Recovered, ReplicaConfig, StartError, SubmitError, Ticket,
 };
-use scheduler_core::{ClusterVersion, Command, Op, Replica, Reply, codec};
+use dray_scheduler_core::{ClusterVersion, Command, Op, Replica, Reply, codec};
+use prost_raft::Message as _;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 

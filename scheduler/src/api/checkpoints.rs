@@ -14,10 +14,10 @@ use dray_model::spec::Labels;
 use dray_proto::convert::subject_from_json;
 use dray_proto::internal::{FetchCheckpointRequest, StoredCheckpoint};
 use dray_proto::v1 as wire;
+use dray_scheduler_core::checkpoints::{chain, restorable};
+use dray_scheduler_core::command::{CheckpointRequest, ImportedCheckpoint};
+use dray_scheduler_core::{Change, Op, Refusal, Reply, State, conditions};
 use imbl::OrdMap;
-use scheduler_core::checkpoints::{chain, restorable};
-use scheduler_core::command::{CheckpointRequest, ImportedCheckpoint};
-use scheduler_core::{Change, Op, Refusal, Reply, State, conditions};
 use std::net::SocketAddr;
 use tonic::{Request, Response, Status, Streaming};
 use wire::checkpoint_service_server::CheckpointService;
@@ -227,7 +227,7 @@ fn export_source(state: &State, name: &CheckpointName) -> Result<(NodeName, Sock
 
 /// Chooses the node that receives an imported checkpoint. Fails if the name already exists.
 fn import_target(state: &State, name: &CheckpointName) -> Result<(NodeName, SocketAddr), Status> {
-    scheduler_core::apply::check_namespace(state, name.namespace()).map_err(refusal_status)?;
+    dray_scheduler_core::apply::check_namespace(state, name.namespace()).map_err(refusal_status)?;
     if state.checkpoint(name).is_some() {
         return Err(refusal_status(Refusal::CheckpointExists { name: name.clone() }));
     }

@@ -8,7 +8,7 @@ use crate::trust::rotation_blocker;
 use dray_proto::internal::VoterStatus;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
-use scheduler_core::{Op, Reply, State};
+use dray_scheduler_core::{Op, Reply, State};
 use tonic::{Request, Response, Status, Streaming};
 use wire::cluster_service_server::ClusterService;
 

@@ -7,7 +7,7 @@ use dray_api::Object;
 use dray_model::image::Image;
 use dray_model::{Task, TaskPhase};
 use dray_proto::v1 as wire;
-use scheduler_core::State;
+use dray_scheduler_core::State;
 use std::time::Duration;
 
 /// Maximum number of tasks per list request for which container image download progress is fetched.

@@ -13,8 +13,8 @@ use dray_proto::join::identify;
 use dray_proto::status::Reason;
 use dray_proto::tls::Peer;
 use dray_proto::v1::AddSchedulerRequest;
-use scheduler_core::trust::{TrustChange, TrustError};
-use scheduler_core::{Op, State};
+use dray_scheduler_core::trust::{TrustChange, TrustError};
+use dray_scheduler_core::{Op, State};
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 

@@ -10,11 +10,11 @@ use dray_proto::internal::shutdown_service_server::ShutdownService;
 use dray_proto::internal::{DrainSelfRequest, DrainSelfResponse};
 use dray_proto::time::{WireTime, from_ms};
 use dray_proto::v1 as wire;
-use scheduler_core::command::MaintenanceChange;
-use scheduler_core::maintenance::{
+use dray_scheduler_core::command::MaintenanceChange;
+use dray_scheduler_core::maintenance::{
     Observation, blocker, order, scheduler_on, shutdown_progress, stopped_tasks,
 };
-use scheduler_core::{Op, Refusal, State};
+use dray_scheduler_core::{Op, Refusal, State};
 use std::time::Duration;
 use tonic::{Request, Response, Status};
 use wire::maintenance_service_server::MaintenanceService;

@@ -9,7 +9,7 @@ use dray_api::manifest::Definition;
 use dray_api::spec::Message as _;
 use dray_model::object::{ObjectSpec, StoredObject, key};
 use dray_proto::v1 as wire;
-use scheduler_core::{Change, Op, State, quota};
+use dray_scheduler_core::{Change, Op, State, quota};
 use std::collections::BTreeSet;
 use tonic::Request;
 use wire::namespace_service_server::NamespaceService;

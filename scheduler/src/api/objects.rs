@@ -6,7 +6,7 @@ use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
 use dray_api::manifest::Definition;
 use dray_proto::v1::apply_result::Result as Applied;
-use scheduler_core::Change;
+use dray_scheduler_core::Change;
 use std::collections::BTreeSet;
 use tonic::{Response, Status};
 
@@ -20,12 +20,12 @@ macro_rules! stored_as_object {
             state.objects()
         }
 
-        fn change(key: &String) -> scheduler_core::Change {
-            scheduler_core::Change::Object(key.clone())
+        fn change(key: &String) -> dray_scheduler_core::Change {
+            dray_scheduler_core::Change::Object(key.clone())
         }
 
         fn not_found(key: String) -> tonic::Status {
-            $crate::api::error::refusal_status(scheduler_core::Refusal::UnknownObject { key })
+            $crate::api::error::refusal_status(dray_scheduler_core::Refusal::UnknownObject { key })
         }
 
         fn id(name: &str) -> Result<String, tonic::Status> {

@@ -8,8 +8,8 @@ use dray_model::spec::Protocol;
 use dray_model::validate::Violation;
 use dray_model::{Node, NodeName, WorkloadName};
 use dray_proto::internal::{ListeningPortsRequest, ListeningPortsResponse};
+use dray_scheduler_core::{Change, Refusal, State};
 use futures::future::join_all;
-use scheduler_core::{Change, Refusal, State};
 
 use super::Api;
 use crate::cluster::try_call;

@@ -16,7 +16,7 @@ use dray_proto::internal::{SecretContent, SecretSource};
 use dray_proto::status::Reason;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
-use scheduler_core::{Change, Op, Refusal, State};
+use dray_scheduler_core::{Change, Op, Refusal, State};
 use std::collections::BTreeSet;
 use tonic::{Request, Response, Status};
 use wire::config_service_server::ConfigService;
@@ -32,13 +32,13 @@ macro_rules! stored_as_secret {
             state.secret_table()
         }
 
-        fn change(key: &String) -> scheduler_core::Change {
-            scheduler_core::Change::Secret($crate::api::secrets::id_of(SecretKind::$kind, key))
+        fn change(key: &String) -> dray_scheduler_core::Change {
+            dray_scheduler_core::Change::Secret($crate::api::secrets::id_of(SecretKind::$kind, key))
         }
 
         fn affected(
             state: &State,
-            changes: &std::collections::BTreeSet<&scheduler_core::Change>,
+            changes: &std::collections::BTreeSet<&dray_scheduler_core::Change>,
         ) -> std::collections::BTreeSet<String> {
             $crate::api::secrets::affected(SecretKind::$kind, state, changes)
         }

@@ -7,8 +7,8 @@ use dray_proto::internal::node_container_service_client::NodeContainerServiceCli
 use dray_proto::time::WireTime as _;
 use dray_proto::v1::get_usage_history_request::Subject;
 use dray_proto::v1::{GetUsageHistoryRequest, UsageSample};
+use dray_scheduler_core::State;
 use futures::future::join_all;
-use scheduler_core::State;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tonic::Status;

@@ -18,9 +18,9 @@ use dray_proto::internal::{CheckMetricsAccessResponse, UserCredential, user_cred
 use dray_proto::status::Reason;
 use dray_proto::time::{WireTime, from_ms};
 use dray_proto::v1 as wire;
+use dray_scheduler_core::command::NewToken;
+use dray_scheduler_core::{Change, Op, State};
 use ring::rand::{SystemRandom, generate};
-use scheduler_core::command::NewToken;
-use scheduler_core::{Change, Op, State};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tonic::{Request, Response, Status};

@@ -2,8 +2,8 @@
 //! ends there.
 
 use dray_model::limits::{COMMAND_BYTES_MAX, stored_bytes};
-use scheduler_core::command::Precondition;
-use scheduler_core::{Command, Op, Refusal, Reply, State};
+use dray_scheduler_core::command::Precondition;
+use dray_scheduler_core::{Command, Op, Refusal, Reply, State};
 use tonic::Status;
 
 use super::Api;
@@ -83,12 +83,13 @@ impl Api {
     ) -> Result<(Command, Written), Status> {
         let mut after = before.clone();
         let index = before.applied() + 1;
-        let applying =
-            self.compute(bytes, move || (scheduler_core::apply(&mut after, index, &command), after, command));
+        let applying = self.compute(bytes, move || {
+            (dray_scheduler_core::apply(&mut after, index, &command), after, command)
+        });
         let (outcome, after, command) = applying.await?;
 
         let refusals = self.check_ports(before, &after, &outcome.changes).await;
-        let result = scheduler_core::apply::blame(&command.op, refusals).and(outcome.result);
+        let result = dray_scheduler_core::apply::blame(&command.op, refusals).and(outcome.result);
         Ok((command, result.map(|reply| (after, reply))))
     }
 }

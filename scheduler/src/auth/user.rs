@@ -2,8 +2,8 @@
 
 use dray_model::object::StatusEntry;
 use dray_model::object::user::{ROOT, Token, UserSpec};
+use dray_scheduler_core::State;
 use ring::digest::{SHA256, digest};
-use scheduler_core::State;
 
 /// Starts every token, so that secret scanners recognize one.
 const TOKEN_PREFIX: &str = "dray";
@@ -114,8 +114,8 @@ pub fn hash(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use scheduler_core::command::NewToken;
-    use scheduler_core::{Command, Op, apply};
+    use dray_scheduler_core::command::NewToken;
+    use dray_scheduler_core::{Command, Op, apply};
 
     #[test]
     fn only_the_exact_unexpired_token_authenticates() {

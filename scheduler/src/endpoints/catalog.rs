@@ -8,7 +8,7 @@ use crate::raft::ring::ChangeRing;
 use dray_model::catalog::{CatalogChange, CatalogNode, Service, ServiceTask};
 use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::{DesiredState, Task, TaskPhase, TaskStatus};
-use scheduler_core::{Change, State};
+use dray_scheduler_core::{Change, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 

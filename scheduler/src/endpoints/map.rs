@@ -3,7 +3,7 @@
 use crate::raft::ring::ChangeRing;
 use dray_model::endpoints::EndpointUpdate;
 use dray_model::{LogPosition, NodeName, TaskPhase};
-use scheduler_core::{Change, State};
+use dray_scheduler_core::{Change, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 

@@ -10,7 +10,7 @@ use dray_proto::internal::peer_service_client::PeerServiceClient;
 use dray_proto::v1::exec_request::Message as Input;
 use dray_proto::v1::exec_response::Message as Output;
 use dray_proto::v1::{ExecRequest, ExecStart, LogsRequest};
-use scheduler_core::State;
+use dray_scheduler_core::State;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -33,7 +33,7 @@ pub(super) struct Caddy {
 
 impl Caddy {
     pub(super) fn find(state: &State, agents: &AgentChannels) -> Option<Caddy> {
-        let task = scheduler_core::ingress::task(state)?;
+        let task = dray_scheduler_core::ingress::task(state)?;
         let node = state.node_of(task)?;
         Some(Caddy {
             agent: agents.peer_client(&node.name, node.info.peer_address).ok()?,

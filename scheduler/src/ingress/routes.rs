@@ -6,8 +6,8 @@ use dray_model::ingress::overlap;
 use dray_model::namespace;
 use dray_model::secret::SecretEntries;
 use dray_model::validate::SECRET_BYTES_MAX;
-use scheduler_core::State;
-use scheduler_core::ingress::caddyfile::{self, Caddyfile};
+use dray_scheduler_core::State;
+use dray_scheduler_core::ingress::caddyfile::{self, Caddyfile};
 
 /// What the sections and certificates may take of the routes secret.
 const BYTES_MAX: usize = SECRET_BYTES_MAX - (16 << 10);

@@ -4,12 +4,12 @@ use dray_model::node_probe::NodeProbe;
 use dray_model::spec::WorkloadKind;
 use dray_model::usage::TaskUsage;
 use dray_model::{Task, TaskPhase, namespace};
+use dray_scheduler_core::place::can_migrate;
+use dray_scheduler_core::replication::VolumeGroup;
+use dray_scheduler_core::state::{FREEZE_BUCKETS_MS, MigrationResult, MigrationTrigger};
+use dray_scheduler_core::{State, backups, conditions};
 use dray_telemetry::{Scrape, seconds, task_labels};
 use heck::ToSnakeCase;
-use scheduler_core::place::can_migrate;
-use scheduler_core::replication::VolumeGroup;
-use scheduler_core::state::{FREEZE_BUCKETS_MS, MigrationResult, MigrationTrigger};
-use scheduler_core::{State, backups, conditions};
 use std::fmt::Debug;
 
 const PHASES: [TaskPhase; 9] = {

@@ -2,7 +2,7 @@
 
 use dray_model::Task;
 use dray_model::spec::Protocol;
-use scheduler_core::State;
+use dray_scheduler_core::State;
 use serde_json::{Value, json};
 
 /// The name of the port on which a workload serves metrics.

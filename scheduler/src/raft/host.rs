@@ -18,12 +18,12 @@ use super::transport::{LinkEvent, Transport};
 use crate::instruments::Instruments;
 use dray_linux::clock::unix_ms;
 use dray_model::ClusterId;
-use parking_lot::{Mutex, RwLock};
-use scheduler_core::replica::{
+use dray_scheduler_core::replica::{
     self, AppliedProposal, Backup, Effects, EncodedSnapshot, Envelope, FatalError, SnapshotDraft, StartError,
     StepError, Ticket,
 };
-use scheduler_core::{AffectedNodes, Clock, Command, Replica, State};
+use dray_scheduler_core::{AffectedNodes, Clock, Command, Replica, State};
+use parking_lot::{Mutex, RwLock};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;

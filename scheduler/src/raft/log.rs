@@ -13,8 +13,8 @@
 
 use super::snapshot_file::{self, StagedSnapshot};
 use super::wal::{OpenedWal, Wal, WalError, io_error, sync_directory_of};
+use dray_scheduler_core::replica::{LogEntry, Persist, Recovered};
 use prost::Message;
-use scheduler_core::replica::{LogEntry, Persist, Recovered};
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

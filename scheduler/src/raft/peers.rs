@@ -5,8 +5,8 @@
 
 use dray_proto::connect::{ChannelError, ExpectedPeer};
 use dray_proto::tls::{Credentials, Peer};
+use dray_scheduler_core::membership::Members;
 use parking_lot::Mutex;
-use scheduler_core::membership::Members;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;

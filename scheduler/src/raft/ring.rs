@@ -1,6 +1,6 @@
 //! A ring buffer of recent cluster state changes, so that an API watch can resume from a Raft log index.
 
-use scheduler_core::Change;
+use dray_scheduler_core::Change;
 use std::collections::{BTreeSet, VecDeque};
 
 /// Maximum number of recent cluster state changes retained, so that API watches can resume.

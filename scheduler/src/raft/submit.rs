@@ -10,10 +10,10 @@ use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
 use dray_proto::internal::command_result::Result as WireResult;
 use dray_proto::internal::raft_service_client::RaftServiceClient;
 use dray_proto::internal::{CommandResult, SubmitRequest, SubmitResponse};
+use dray_scheduler_core::Command;
+use dray_scheduler_core::codec::{decode_command, decode_result, encode_forwarded, encode_result};
+use dray_scheduler_core::replica::AppliedProposal;
 use futures::future::join_all;
-use scheduler_core::Command;
-use scheduler_core::codec::{decode_command, decode_result, encode_forwarded, encode_result};
-use scheduler_core::replica::AppliedProposal;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 

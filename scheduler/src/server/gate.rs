@@ -66,7 +66,7 @@ pub(super) async fn admit(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let path = if scheduler_rest::is_grpc(&request) { request.uri().path() } else { "" };
+    let path = if dray_rest::is_grpc(&request) { request.uri().path() } else { "" };
     if ["/grpc.health.v1.Health/Check", "/dray.internal.v1.JoinService/Join"].contains(&path) {
         let Some(_slot) = origin.open_call_slot() else {
             return Status::resource_exhausted("too many calls on one connection").into_http();
@@ -78,7 +78,7 @@ pub(super) async fn admit(
     }
     let (started, (call, right)) = match requirement(&request) {
         Ok(found) => (Instant::now(), found),
-        Err(status) => return scheduler_rest::refuse(&request, status),
+        Err(status) => return dray_rest::refuse(&request, status),
     };
     let claim = credential(request.headers(), &origin).map(|credential| Claim {
         credential,
@@ -99,7 +99,7 @@ pub(super) async fn admit(
         }
         Err(status) => {
             gate.cluster.handle().instruments().record_call(call, status.code(), started.elapsed());
-            scheduler_rest::refuse(&request, status)
+            dray_rest::refuse(&request, status)
         }
     }
 }
@@ -151,7 +151,7 @@ impl Gate {
             let read = timeout(BODY_TIMEOUT, read_body(body, &mut share)).await;
             let bytes = read.map_err(|_| Status::deadline_exceeded("the request has stalled"))??;
 
-            let mib_cost = if scheduler_rest::is_grpc(request) { MIB_COST } else { REST_MIB_COST };
+            let mib_cost = if dray_rest::is_grpc(request) { MIB_COST } else { REST_MIB_COST };
             cost += cost_of_bytes(bytes.len() as u64, mib_cost);
             *request.body_mut() = bytes.into();
         }
@@ -236,7 +236,7 @@ fn requirement(request: &Request) -> Result<(&'static str, Right), Status> {
     if path.starts_with(metrics::PATH) {
         return Ok(("Metrics", access::METRICS));
     }
-    let name = match scheduler_rest::is_grpc(request) {
+    let name = match dray_rest::is_grpc(request) {
         true => path.strip_prefix("/dray.v1.").map(|rest| rest.split_once('/').unwrap_or_default().1),
         false => {
             dray_api::route::find(request.method().as_str(), path).ok().map(|(route, _)| route.call.name())
@@ -250,7 +250,7 @@ fn requirement(request: &Request) -> Result<(&'static str, Right), Status> {
 
 /// A token takes precedence over what the connection says.
 fn credential(headers: &HeaderMap, origin: &Origin) -> Result<Credential, Status> {
-    if let Some(header) = scheduler_rest::authorization(headers) {
+    if let Some(header) = dray_rest::authorization(headers) {
         let parsed = Credential::of_header(&header);
         return parsed.map_err(|error| Reason::Unauthenticated.status(error.to_string()));
     }

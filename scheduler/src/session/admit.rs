@@ -1,14 +1,14 @@
 //! Decides whether a node agent may receive assignments from this scheduler, which is unsafe if its Raft log
-//! has lost entries. See [`scheduler_core::admission`].
+//! has lost entries. See [`dray_scheduler_core::admission`].
 
 use super::SessionService;
 use crate::api::error::refusal_status;
 use crate::raft::error::ReadError;
 use dray_model::{LogMismatch, LogPosition, NodeName};
 use dray_proto::status::Reason;
-use scheduler_core::apply::plan_record_held_node;
-use scheduler_core::state::HeldNode;
-use scheduler_core::{Op, Refusal};
+use dray_scheduler_core::apply::plan_record_held_node;
+use dray_scheduler_core::state::HeldNode;
+use dray_scheduler_core::{Op, Refusal};
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;

@@ -13,12 +13,12 @@ use dray_model::NodeName;
 use dray_model::assignment::Assignment;
 use dray_proto::convert::{histories_to_wire, report_from_wire};
 use dray_proto::internal as wire;
+use dray_scheduler_core::apply::{drop_foreign, is_redundant};
+use dray_scheduler_core::assignment::{assignment_with, diff_to_send, lacks_images};
+use dray_scheduler_core::liveness::HeartbeatAction;
+use dray_scheduler_core::{ClusterVersion, Reply, State};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
-use scheduler_core::apply::{drop_foreign, is_redundant};
-use scheduler_core::assignment::{assignment_with, diff_to_send, lacks_images};
-use scheduler_core::liveness::HeartbeatAction;
-use scheduler_core::{ClusterVersion, Reply, State};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
@@ -148,7 +148,7 @@ impl ActiveSession {
                 return Err(self.superseded());
             }
             Some(Heartbeat(wire::Heartbeat { sequence, generation, is_unanswered })) => {
-                let heartbeat = scheduler_core::liveness::Heartbeat { generation, is_unanswered };
+                let heartbeat = dray_scheduler_core::liveness::Heartbeat { generation, is_unanswered };
                 match self.sessions.heartbeat(&self.name, self.session, heartbeat) {
                     HeartbeatAction::Acknowledge => self.unconfirmed = Some(sequence),
                     HeartbeatAction::Close => return Err(self.superseded()),

@@ -12,9 +12,9 @@ use dray_model::node_probe::ProbeFailures;
 use dray_model::{NodeName, VolumeDir};
 use dray_proto::convert::ValidationError;
 use dray_proto::internal as wire;
+use dray_scheduler_core::Op;
+use dray_scheduler_core::command::{AgentWarning, NodeReport};
 use prost::Message as _;
-use scheduler_core::Op;
-use scheduler_core::command::{AgentWarning, NodeReport};
 
 /// Maximum number of container images that a node may report in one Raft log entry. Far more than any node
 /// has.

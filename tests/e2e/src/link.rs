@@ -5,7 +5,7 @@ use anyhow::{Context, Result, ensure};
 use std::io::Read as _;
 use std::process::{Child, Command, Stdio};
 
-/// The interface that connects a node to the others (created by `container-network`).
+/// The interface that connects a node to the others (created by `dray-network`).
 const LINK: &str = "eth0";
 
 /// A bandwidth limit on all nodes' links, removed on drop.

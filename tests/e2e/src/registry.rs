@@ -6,7 +6,7 @@ pub mod proxy;
 use crate::client::{connect_from, enter_netns};
 use crate::cluster::Cluster;
 use anyhow::{Context, Result, anyhow, ensure};
-use container_image::{Digest, OCI_MANIFEST, Platform};
+use dray_image::{Digest, OCI_MANIFEST, Platform};
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};

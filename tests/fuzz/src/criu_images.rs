@@ -3,10 +3,10 @@
 
 use crate::{parts, scratch};
 use anyhow::{Context as _, Result};
-use container_checkpoint::criu::image::{clear_parent_death_signals, has_link_remaps, remap_host_ids};
-use container_checkpoint::manifest::{DumpManifest, mount_key};
-use container_checkpoint::validation::{KernelMount, RestoreSecurityContext, validate_images};
-use container_checkpoint::{MountSource, RestoreSpec};
+use dray_migration::criu::image::{clear_parent_death_signals, has_link_remaps, remap_host_ids};
+use dray_migration::manifest::{DumpManifest, mount_key};
+use dray_migration::validation::{KernelMount, RestoreSecurityContext, validate_images};
+use dray_migration::{MountSource, RestoreSpec};
 use prost::encoding;
 use std::fs;
 use std::path::Path;

@@ -3,7 +3,7 @@
 
 use crate::{parts, scratch};
 use anyhow::Result;
-use container_checkpoint::files::{TreePolicy, TreePurpose, TreeReceiver, TreeSender, TreeState};
+use dray_migration::files::{TreePolicy, TreePurpose, TreeReceiver, TreeSender, TreeState};
 use std::fs;
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::Path;

@@ -1,7 +1,7 @@
 //! The updates of a pre-restore, as its target decodes, checks and plans them. Each part of the input is one.
 
 use anyhow::Result;
-use checkpoint_prerestore::{Update, dry_run};
+use dray_prerestore::{Update, dry_run};
 use serde_json::{Value, json};
 
 use crate::parts;

@@ -3,8 +3,8 @@
 
 use crate::{parts, scratch};
 use anyhow::Result;
-use container_archive::Destination;
-use container_image::{
+use dray_archive::Destination;
+use dray_image::{
     CommitOptions, ImageConfig, ImageFiles, ImageStore, ImportOptions, UnpackLimits, stack_in_directories,
 };
 use std::path::Path;
@@ -15,10 +15,7 @@ const LIMITS: UnpackLimits = UnpackLimits { max_bytes: 1 << 20, max_entries: 100
 pub fn run(input: &[u8]) -> Result<()> {
     let archives: Vec<_> = parts::split(input).into_iter().take(2).map(with_checksums).collect();
     let _ = scratch::confined(|path| {
-        container_archive::unpack(
-            &*archives[0],
-            Destination { path, name: "top", owners: true, set_id: true },
-        )
+        dray_archive::unpack(&*archives[0], Destination { path, name: "top", owners: true, set_id: true })
     });
     scratch::confined(|dir| stack(&ImageStore::open(dir)?, &archives))
 }

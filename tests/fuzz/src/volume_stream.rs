@@ -3,7 +3,7 @@
 
 use crate::{parts, scratch};
 use anyhow::{Context as _, Result};
-use container_volume::{BlockReceiver, LocalReplica, ReplicaLink};
+use dray_volume::{BlockReceiver, LocalReplica, ReplicaLink};
 use std::fs;
 use twox_hash::XxHash3_64;
 

@@ -10,10 +10,10 @@ use dray_model::{
     Checkpoint, CheckpointPhase, DesiredState, Liveness, Migration, MigrationPhase, Task, TaskPhase,
     VolumeDir, VolumeId,
 };
-use scheduler_core::checkpoints::chain;
-use scheduler_core::plan::PlannerConfig;
-use scheduler_core::state::CHECKPOINT_COPIES;
-use scheduler_core::{Change, ClusterVersion, Lane, Replica, State};
+use dray_scheduler_core::checkpoints::chain;
+use dray_scheduler_core::plan::PlannerConfig;
+use dray_scheduler_core::state::CHECKPOINT_COPIES;
+use dray_scheduler_core::{Change, ClusterVersion, Lane, Replica, State};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A safety or liveness invariant that a simulation run violated.

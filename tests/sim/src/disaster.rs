@@ -6,7 +6,7 @@ use crate::node::number_of;
 use crate::scheduler::Scheduler;
 use crate::world::World;
 use dray_model::Volume;
-use scheduler_core::{Op, Replica};
+use dray_scheduler_core::{Op, Replica};
 
 /// How long the operator may need for each step, including the faults that delay it.
 const STEP_TIMEOUT_MS: u64 = 200_000;

@@ -9,7 +9,7 @@ use crate::rng::SimRng;
 use crate::scheduler::Scheduler;
 use crate::world::World;
 use dray_model::MigrationPhase;
-use scheduler_core::Replica;
+use dray_scheduler_core::Replica;
 
 /// How often, and which, faults occur in one simulation run.
 #[derive(Debug, Clone, Copy)]

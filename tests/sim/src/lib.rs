@@ -2,7 +2,7 @@
 //! nodes, a user, and injected faults.
 //!
 //! The production decision logic runs unmodified: the Raft replica, planner, liveness tracker and assignments
-//! of `scheduler-core`, and the reconciliation, observation and reporting of `agent-core`. This crate
+//! of `dray-scheduler-core`, and the reconciliation, observation and reporting of `dray-agent-core`. This crate
 //! simulates everything around them: hosts ([`scheduler`], [`node`]) that follow the contracts documented in
 //! those crates, a network ([`fabric`]) that drops, delays, reorders and partitions, disks that lose unsynced
 //! writes, clocks that drift and jump, and a kernel ([`kernel`]) whose containers increment a counter while

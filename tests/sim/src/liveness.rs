@@ -6,10 +6,10 @@ use dray_model::ids::InstanceId;
 use dray_model::maintenance::MaintenancePhase;
 use dray_model::spec::WorkloadSpec;
 use dray_model::{Node, Task};
-use scheduler_core::State;
-use scheduler_core::conditions::{DRAINED, of_node};
-use scheduler_core::place::{TaskRequirements, waiting};
-use scheduler_core::replication::VolumeGroup;
+use dray_scheduler_core::State;
+use dray_scheduler_core::conditions::{DRAINED, of_node};
+use dray_scheduler_core::place::{TaskRequirements, waiting};
+use dray_scheduler_core::replication::VolumeGroup;
 
 use crate::kernel::ContainerState;
 use crate::node::number_of;

@@ -5,8 +5,8 @@ use crate::check::InvariantViolation;
 use crate::fabric::Host;
 use crate::scheduler::{Scheduler, machine_of};
 use crate::world::World;
-use scheduler_core::membership::MembershipChange;
-use scheduler_core::{Replica, State};
+use dray_scheduler_core::membership::MembershipChange;
+use dray_scheduler_core::{Replica, State};
 
 /// Takes the next step for each machine. Every step may be lost or refused, and is then repeated.
 pub fn step(world: &mut World) -> Result<(), InvariantViolation> {

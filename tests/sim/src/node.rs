@@ -1,7 +1,7 @@
 //! A simulated node: a kernel, a persisted assignment that survives crashes, and an agent whose memory
 //! doesn't.
 //!
-//! This module hosts `agent-core` and follows its contract. An accepted assignment is persisted first. Only
+//! This module hosts `dray-agent-core` and follows its contract. An accepted assignment is persisted first. Only
 //! restarts begin before a session has delivered a full assignment. A lease is renewed by an acknowledged
 //! heartbeat, or by the agent if the cluster has no leader.
 
@@ -20,10 +20,10 @@ mod work;
 use crate::fabric::{Fabric, Host, Packet, SimEvent};
 use crate::kernel::{Container, ContainerState, Kernel};
 use crate::user::JOB;
-use agent_core::fence::{NodeLease, PeerSilence};
-use agent_core::observed::LocalMigration;
-use agent_core::reconcile::{mark_started, reconcile_restarts};
-use agent_core::{Instance, InstanceEvent, InstanceStage, ObservedState, StatusReports, reconcile};
+use dray_agent_core::fence::{NodeLease, PeerSilence};
+use dray_agent_core::observed::LocalMigration;
+use dray_agent_core::reconcile::{mark_started, reconcile_restarts};
+use dray_agent_core::{Instance, InstanceEvent, InstanceStage, ObservedState, StatusReports, reconcile};
 use dray_model::assignment::{
     Assignment, AssignmentDiff, CheckpointReport, MigrationReport, ReplicaReport, TaskReport,
 };
@@ -34,8 +34,8 @@ use dray_model::resources::ResourceAmounts;
 use dray_model::spec::Labels;
 use dray_model::task::Exit;
 use dray_model::{LogPosition, VolumeDir};
+use dray_scheduler_core::state::HeldNode;
 use lease::LeaderQuery;
-use scheduler_core::state::HeldNode;
 use session::Session;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};

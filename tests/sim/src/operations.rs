@@ -6,8 +6,8 @@ mod manifests;
 use std::time::Duration;
 
 use dray_model::maintenance::{MaintenancePhase, MaintenanceSpec};
-use scheduler_core::command::{MaintenanceChange, Op};
-use scheduler_core::maintenance::{self, AgentAnswer, AgentQuestion, MaintenanceAction, Observation};
+use dray_scheduler_core::command::{MaintenanceChange, Op};
+use dray_scheduler_core::maintenance::{self, AgentAnswer, AgentQuestion, MaintenanceAction, Observation};
 
 use crate::check::InvariantViolation;
 use crate::disaster::request;

@@ -9,7 +9,7 @@ use crate::node::Node;
 use crate::scheduler::{Disk, Scheduler};
 use crate::world::World;
 use dray_model::InstanceId;
-use scheduler_core::state::ClusterIdentity;
+use dray_scheduler_core::state::ClusterIdentity;
 use std::collections::BTreeMap;
 
 /// State of the operator error phase: the available backups, and the containers that must survive.

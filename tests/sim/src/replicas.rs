@@ -5,8 +5,8 @@ use crate::node::{Node, VolumeContents, number_of};
 use crate::user::MAX_LAG;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::{Liveness, Volume, VolumeDir, VolumeReplica};
-use scheduler_core::State;
-use scheduler_core::replication::VolumeGroup;
+use dray_scheduler_core::State;
+use dray_scheduler_core::replication::VolumeGroup;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! A simulated scheduler: a Raft replica, its disk, the leader loop and the agent sessions.
 //!
-//! This module hosts `scheduler-core` and performs its effects in the required order: messages that may be
+//! This module hosts `dray-scheduler-core` and performs its effects in the required order: messages that may be
 //! sent early, then the disk write, then everything else. All input is queued while a write is in progress.
 
 mod disk;
@@ -16,16 +16,16 @@ use crate::fabric::{Fabric, Host, Packet, SimEvent};
 use crate::node::{DriftingClock, FromNode};
 use crate::user::{UserRequest, UserResponse};
 use dray_model::assignment::{Assignment, AssignmentDiff};
-use lead::LeaderState;
-use scheduler_core::admission::Admission;
-use scheduler_core::assignment::CheckpointAssignments;
-use scheduler_core::liveness::HeartbeatTiming;
-use scheduler_core::plan::PlannerConfig;
-use scheduler_core::replica::{
+use dray_scheduler_core::admission::Admission;
+use dray_scheduler_core::assignment::CheckpointAssignments;
+use dray_scheduler_core::liveness::HeartbeatTiming;
+use dray_scheduler_core::plan::PlannerConfig;
+use dray_scheduler_core::replica::{
     Effects, EncodedSnapshot, FatalError, ProposalResponse as Applied, ReadResponse, ReplicaConfig,
     StartError, Ticket,
 };
-use scheduler_core::{AffectedNodes, Change, ClusterVersion, Command, Op, Replica, State};
+use dray_scheduler_core::{AffectedNodes, Change, ClusterVersion, Command, Op, Replica, State};
+use lead::LeaderState;
 use sessions::Session;
 use std::collections::BTreeMap;
 
@@ -126,7 +126,7 @@ pub struct Scheduler {
     /// Offset of the wall clock from the monotonic clock, in milliseconds.
     pub wall_offset_ms: i64,
     /// The clock that timestamps commands while this scheduler leads.
-    leader_clock: scheduler_core::Clock,
+    leader_clock: dray_scheduler_core::Clock,
     /// The highest cluster version that the installed binary supports. A restart may install another binary.
     pub supported_version: ClusterVersion,
     /// Whether the operator wants to replace this member.
@@ -167,7 +167,7 @@ impl Scheduler {
             process: 0,
             clock,
             wall_offset_ms: 0,
-            leader_clock: scheduler_core::Clock::default(),
+            leader_clock: dray_scheduler_core::Clock::default(),
             supported_version: ClusterVersion::TEST_NEXT,
             is_retiring: false,
             is_tampered_with: false,
@@ -450,7 +450,7 @@ impl Scheduler {
         }
     }
 
-    fn send_all(&mut self, messages: Vec<scheduler_core::replica::Envelope>, fabric: &mut Fabric) {
+    fn send_all(&mut self, messages: Vec<dray_scheduler_core::replica::Envelope>, fabric: &mut Fabric) {
         for message in messages {
             let sent = fabric.send(
                 self.host(),

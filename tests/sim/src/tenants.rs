@@ -8,7 +8,7 @@ use dray_model::object::{ObjectDefinition, ObjectSpec};
 use dray_model::policy::{NamespacePolicy, PortRange};
 use dray_model::spec::{Labels, WorkloadSpec};
 use dray_model::{CpuMillis, Workload, WorkloadName};
-use scheduler_core::{Op, State};
+use dray_scheduler_core::{Op, State};
 use serde_json::json;
 
 use crate::check::InvariantViolation;

@@ -13,9 +13,9 @@ use dray_model::checkpoint::CheckpointOrigin;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::job::JobPolicy;
 use dray_model::spec::{Labels, MigrationMode, MigrationOverrides, OnTimeout, WorkloadKind, WorkloadSpec};
-use scheduler_core::balance::RebalanceTrigger;
-use scheduler_core::command::{CheckpointRequest, ImportedImage};
-use scheduler_core::{Command, Op, Refusal, Reply, State};
+use dray_scheduler_core::balance::RebalanceTrigger;
+use dray_scheduler_core::command::{CheckpointRequest, ImportedImage};
+use dray_scheduler_core::{Command, Op, Refusal, Reply, State};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -219,7 +219,8 @@ impl User {
             }
             13 => {
                 let (task, reason) = (some_task(fabric.rng.range(0..4)), "rebalance".into());
-                let chosen = vec![scheduler_core::command::PlannedMigration { task, target: node, reason }];
+                let chosen =
+                    vec![dray_scheduler_core::command::PlannedMigration { task, target: node, reason }];
                 Op::Rebalance { trigger: RebalanceTrigger::User(1), chosen }
             }
             14..18 => self.checkpoint(fabric),

@@ -13,9 +13,9 @@ use crate::scheduler::{self, Scheduler};
 use crate::user::{JOB, User};
 use crate::{disaster, membership};
 use dray_model::ids::InstanceId;
-use scheduler_core::liveness::HeartbeatTiming;
-use scheduler_core::plan::PlannerConfig;
-use scheduler_core::{ClusterVersion, State};
+use dray_scheduler_core::liveness::HeartbeatTiming;
+use dray_scheduler_core::plan::PlannerConfig;
+use dray_scheduler_core::{ClusterVersion, State};
 use std::collections::BTreeMap;
 
 /// Duration of the fault injection phase.

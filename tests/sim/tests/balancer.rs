@@ -4,9 +4,9 @@
 use dray_model::balancer::BalancerMode;
 use dray_model::placement::CountedResources;
 use dray_model::{NodeName, TaskId};
+use dray_scheduler_core::balance::{RebalanceTrigger, balance};
 use dray_sim::load::{ClusterModel, DayTrace, NumpyRng, STEP_MS, index_of};
 use proptest::prelude::*;
-use scheduler_core::balance::{RebalanceTrigger, balance};
 use serde_json::json;
 use std::collections::BTreeSet;
 
@@ -188,7 +188,7 @@ proptest! {
     fn constant_load_settles_within_constraints(nodes in 2..6usize, workloads in workloads(6), consolidates: bool) {
         let mut model = build(nodes, &workloads);
         let mode = consolidates.then_some(BalancerMode::Consolidate);
-        model.apply(scheduler_core::Op::ConfigureBalancer { mode, eagerness: None, quiet_hours: None }).expect("valid settings");
+        model.apply(dray_scheduler_core::Op::ConfigureBalancer { mode, eagerness: None, quiet_hours: None }).expect("valid settings");
         for nth in 0..288 {
             step(&mut model, &workloads);
             for migration in model.balance() {

@@ -1,10 +1,10 @@
 //! `local ports`: forwards the published ports and the ingress of a local cluster to the host's `localhost`.
 
 use anyhow::{Context as _, Result, bail};
-use container_network::NetNs;
 use dray_api::Object as _;
 use dray_client::{Client, Selection, WatchEvent};
 use dray_local::{Cluster, Member, sockets};
+use dray_network::NetNs;
 use dray_proto::v1::{Protocol, Task, Workload};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};

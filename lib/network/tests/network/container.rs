@@ -3,7 +3,7 @@
 use std::io::{ErrorKind, Read};
 use std::net::{Ipv4Addr, UdpSocket};
 
-use container_network::{Netlink, Transport};
+use dray_network::{Netlink, Transport};
 
 use crate::lab::{Container, Lab, assert_delivers};
 
@@ -25,7 +25,7 @@ async fn connections_to_removed_task_are_aborted() {
     asks.connect((GONE, 53)).unwrap();
     lab.nodes[0].delete_veth("g-0@1").await.unwrap();
     for transport in [Transport::Tcp, Transport::Udp] {
-        let list = || container_network::connected_peers(nix::unistd::gettid().as_raw(), transport);
+        let list = || dray_network::connected_peers(nix::unistd::gettid().as_raw(), transport);
         assert!(task.namespace.run(list).unwrap().unwrap().contains(&GONE), "{transport:?}");
         task.namespace.abort_connections(transport, &[GONE].into()).unwrap();
     }

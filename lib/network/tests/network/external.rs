@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use container_network::{FirewallRules, PublishedPort, Service, Transport};
+use dray_network::{FirewallRules, PublishedPort, Service, Transport};
 
 use crate::lab::{Container, Lab, OUTSIDE, assert_delivers, rules, underlay, v4};
 use crate::sys::{dump_connection, restore_connection};

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
 use std::time::Duration;
 
-use container_network::{FirewallRules, Mac, NetNs};
+use dray_network::{FirewallRules, Mac, NetNs};
 
 use crate::lab::{Container, Lab, OUTSIDE, assert_delivers, rules, spec, underlay};
 use crate::sys::{arrives, send_frame};

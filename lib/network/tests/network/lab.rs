@@ -7,9 +7,9 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use container_network::address::host_end_name;
-use container_network::bridge::BRIDGE;
-use container_network::{FirewallRules, NetNs, NodeNetwork, NodeSpec, VethSpec, VirtualSwitch};
+use dray_network::address::host_end_name;
+use dray_network::bridge::BRIDGE;
+use dray_network::{FirewallRules, NetNs, NodeNetwork, NodeSpec, VethSpec, VirtualSwitch};
 use ipnet::Ipv4Net;
 
 /// Address of the external host, which is not a node.
@@ -167,7 +167,7 @@ pub(crate) fn v4(address: SocketAddr) -> SocketAddrV4 {
 
 /// Whether a task instance's traffic is blocked, or `None` if it has no veth pair.
 pub(crate) async fn is_blocked(node: &NodeNetwork, instance: &str) -> Option<bool> {
-    let netlink = container_network::Netlink::open_in(node.namespace()).unwrap();
+    let netlink = dray_network::Netlink::open_in(node.namespace()).unwrap();
     let host_end = netlink.find(&host_end_name(instance)).await.unwrap()?;
     Some(host_end.controller != Some(netlink.get(BRIDGE).await.unwrap().index))
 }

@@ -18,7 +18,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::{Duration, Instant};
 
-use container_network::{NetNs, Netlink, NodeNetwork, VethSpec, VirtualSwitch};
+use dray_network::{NetNs, Netlink, NodeNetwork, VethSpec, VirtualSwitch};
 use lab::{Container, Lab, assert_delivers, is_blocked, read_bytes, spec};
 
 const SERVER: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 1);

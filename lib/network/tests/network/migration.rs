@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use container_network::Mac;
+use dray_network::Mac;
 
 use crate::lab::{Container, Lab, assert_delivers, is_blocked, read_bytes, spec, underlay};
 use crate::sys;

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use container_network::{EndpointMiss, NodeNetwork};
+use dray_network::{EndpointMiss, NodeNetwork};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

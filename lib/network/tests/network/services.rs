@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::PathBuf;
 use std::thread;
 
-use container_network::{Service, ServiceTable};
+use dray_network::{Service, ServiceTable};
 use ipnet::Ipv4Net;
 
 const SHOP: Ipv4Addr = Ipv4Addr::new(10, 89, 0, 5);

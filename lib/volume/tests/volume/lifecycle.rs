@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
-use container_volume::{self as volume, BlockSender, CreateError, GrowError, MountError, SendError};
+use dray_volume::{self as volume, BlockSender, CreateError, GrowError, MountError, SendError};
 
 use crate::test_dir::{TestDir, devices, fsck_errors, grow, wait_until_detached};
 use crate::writer::Writer;
@@ -169,7 +169,7 @@ fn grows_online() {
 
 #[test]
 fn thick_allocation_is_all_or_nothing() {
-    use container_volume::Provisioning::Thick;
+    use dray_volume::Provisioning::Thick;
     let image = tempfile::NamedTempFile::new().unwrap();
     let allocate = |reserve_bytes| {
         let is_done = Thick { reserve_bytes }.allocate(image.path(), MIB).is_ok();

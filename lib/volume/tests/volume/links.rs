@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use container_volume::{self as volume, BlockSender, LocalReplica, LoopDevice, Provisioning, ReplicaLink};
+use dray_volume::{self as volume, BlockSender, LocalReplica, LoopDevice, Provisioning, ReplicaLink};
 use proptest::prelude::*;
 
 use crate::replication::{receive_and_commit, resync, send_at_rest};

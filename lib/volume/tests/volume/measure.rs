@@ -1,4 +1,4 @@
-//! Benchmarks. Run them with `cargo test --release -p container-volume measure -- --ignored --nocapture`.
+//! Benchmarks. Run them with `cargo test --release -p dray-volume measure -- --ignored --nocapture`.
 
 use std::fs;
 use std::io::{BufReader, BufWriter, Write};
@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use container_volume::{self as volume, BlockReceiver, BlockSender, LocalReplica, ReplicaLink};
+use dray_volume::{self as volume, BlockReceiver, BlockSender, LocalReplica, ReplicaLink};
 
 use crate::test_dir::TestDir;
 use crate::writer::Writer;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
-use container_volume::{self as volume, BlockReceiver, BlockSender, VolumeRoundStats};
+use dray_volume::{self as volume, BlockReceiver, BlockSender, VolumeRoundStats};
 
 use crate::test_dir::{TestDir, fsck_errors, grow, wait_until};
 use crate::writer::Writer;

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use container_volume::{
+use dray_volume::{
     self as volume, ApplyError, BlockSender, ImageAtRest, LocalReplica, ReceivedRound, ReplicaLink,
     VolumeReplicaError,
 };

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use container_volume::{self as volume, GrowError};
+use dray_volume::{self as volume, GrowError};
 use tempfile::TempDir;
 
 pub(crate) struct TestDir(TempDir);

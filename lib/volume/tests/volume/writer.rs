@@ -11,7 +11,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use container_volume::{LocalReplica, ReplicaLink};
+use dray_volume::{LocalReplica, ReplicaLink};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 const DIRECTORY: &str = "VOLUME_WRITER_DIRECTORY";

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use container_volume::LayerDisk;
+use dray_volume::LayerDisk;
 use tempfile::TempDir;
 
 use super::UnpackLimits;

@@ -10,7 +10,7 @@
 //! different ID.
 //!
 //! **Clear the init process's parent-death signals.** A restored init starts as a child of CRIU and is
-//! reparented to the shim when CRIU exits (see `container_checkpoint::restore`). That would trigger a parent-death
+//! reparented to the shim when CRIU exits (see `dray_migration::restore`). That would trigger a parent-death
 //! signal and kill init. The shim sets the signal again afterwards.
 //!
 //! **Remap the user namespace to the new task's host IDs.** A checkpoint restored as a different task gets a

@@ -26,8 +26,8 @@ use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 
 use crate::SharedNamespaces;
-use checkpoint_process::sys::ptrace::{self, Registers, ResumeMode, SignalMask, StopReason};
 use dray_linux::process::open_memory;
+use dray_process::sys::ptrace::{self, Registers, ResumeMode, SignalMask, StopReason};
 
 /// Timeout for the thread that ptraces CRIU to report a step that should already be complete.
 const TRACER_TIMEOUT: Duration = Duration::from_secs(10);

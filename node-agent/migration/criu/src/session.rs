@@ -6,10 +6,10 @@
 //! ```
 //!
 //! **This module never kills CRIU.** While CRIU holds a container, it ptraces the container's threads and
-//! keeps their TCP sockets in repair mode. A killed CRIU cannot undo that (see `checkpoint_fixups::sockets`). To abort
+//! keeps their TCP sockets in repair mode. A killed CRIU cannot undo that (see `dray_fixups::sockets`). To abort
 //! a session, we close the socket: CRIU treats that as a failed hook, rolls back and exits.
 
-use checkpoint_process::error::chain;
+use dray_process::error::chain;
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut, Read, Seek};
 use std::mem::MaybeUninit;

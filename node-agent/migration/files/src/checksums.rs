@@ -13,7 +13,7 @@ use crate::attributes::{self, ORIGIN};
 use crate::record::path_of;
 use crate::root::{TreeRoot, joined, names};
 use crate::stamp::size;
-use checkpoint_process::checksums::Checksums;
+use dray_process::checksums::Checksums;
 
 /// Computes the checksums of a directory tree that isn't being modified. Ownership is omitted, because a
 /// checkpoint may be restored with different UIDs and GIDs.

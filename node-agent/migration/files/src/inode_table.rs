@@ -10,8 +10,8 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use checkpoint_process::sys::mapped::MappedFile;
 use dray_linux::inodes::ext4_settings;
+use dray_process::sys::mapped::MappedFile;
 
 // The geometry of a writable layer.
 const BLOCK_BYTES: usize = 4096;

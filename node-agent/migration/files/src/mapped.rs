@@ -14,8 +14,8 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 
-use checkpoint_process::vmas;
 use dray_linux::process::is_gone;
+use dray_process::vmas;
 use rustix::fs::{FsWord, Stat, makedev, stat, statfs};
 
 /// Magic number of the kernel's internal file system for io_setup(2) rings. A mapped ring would otherwise be

@@ -188,7 +188,7 @@ impl TreeSender {
 
     /// Computes content checksums of the whole directory tree, which must not be modified meanwhile. `prefix`
     /// is prepended to each path.
-    pub fn checksums(&self, prefix: &str) -> io::Result<checkpoint_process::checksums::Checksums> {
+    pub fn checksums(&self, prefix: &str) -> io::Result<dray_process::checksums::Checksums> {
         super::checksums::of_tree(&self.root, prefix, self.reservations.is_some())
     }
 

@@ -97,7 +97,7 @@ impl TreeReceiver {
     }
 
     /// Computes content checksums of the whole received directory tree. `prefix` is prepended to each path.
-    pub fn checksums(&self, prefix: &str) -> io::Result<checkpoint_process::checksums::Checksums> {
+    pub fn checksums(&self, prefix: &str) -> io::Result<dray_process::checksums::Checksums> {
         super::checksums::of_tree(&self.root, prefix, self.keeps_inodes)
     }
 

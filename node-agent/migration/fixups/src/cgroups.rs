@@ -18,12 +18,12 @@ use rustix::fs::{XattrFlags, fstatfs, getxattr, listxattr, setxattr};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use checkpoint_memory::dirty::process::container_pid;
-use checkpoint_memory::dirty::processes;
-use checkpoint_process::freezer::Freezer;
 use dray_linux::cgroup;
 use dray_linux::error::{OsContext, OsError};
 use dray_linux::process::{descriptors, duplicate_fd, pidfd};
+use dray_memory::dirty::process::container_pid;
+use dray_memory::dirty::processes;
+use dray_process::freezer::Freezer;
 
 /// The control files that are preserved, each with its default value.
 const SETTINGS: [(&str, &str); 16] = [

@@ -21,8 +21,8 @@ use rustix::fs::{
 use rustix::io::Errno;
 use rustix::thread::{capabilities, set_capabilities};
 
-use checkpoint_memory::dirty::process::container_pid;
 use dray_linux::mount_view::{MountView, is_chrooted};
+use dray_memory::dirty::process::container_pid;
 
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC);
 /// Tells the stub's directories from an empty `/proc` of the application.

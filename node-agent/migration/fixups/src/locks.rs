@@ -29,12 +29,12 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use checkpoint_memory::dirty::processes;
-use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
-use checkpoint_process::inject::{InjectError, InjectionSession, inject_syscalls, with_container_stopped};
-use checkpoint_process::traced::{TracedError, wait_untraced};
 use dray_linux::error::{OsContext, OsError};
 use dray_linux::process::{descriptors, is_gone};
+use dray_memory::dirty::processes;
+use dray_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
+use dray_process::inject::{InjectError, InjectionSession, inject_syscalls, with_container_stopped};
+use dray_process::traced::{TracedError, wait_untraced};
 pub use entry::LockEntry;
 pub use entry::{FileLock, LockAccess, LockKind};
 use take::acquire;

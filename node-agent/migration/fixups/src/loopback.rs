@@ -23,8 +23,8 @@ use rustix::io::Errno;
 use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
 use rustix::net::{RecvFlags, bind, recv};
 
-use checkpoint_criu::HookRefusal;
-use checkpoint_process::netlink::{self, HEADER_BYTES, attribute, message};
+use dray_criu::HookRefusal;
+use dray_process::netlink::{self, HEADER_BYTES, attribute, message};
 
 /// Name of the nftables table that blocks loopback traffic during a restore.
 const RESTORE_TABLE: &str = "dray-restore";

@@ -16,10 +16,10 @@ use std::path::Path;
 use rustix::net::sockopt::{set_socket_reuseaddr, socket_reuseaddr};
 use thiserror::Error;
 
-use checkpoint_process::freezer::{Freezer, FreezerError};
-use checkpoint_process::sys;
 use dray_linux::error::{OsContext, OsError};
 use dray_linux::process::{descriptors, duplicate_fd, pidfd};
+use dray_process::freezer::{Freezer, FreezerError};
+use dray_process::sys;
 
 /// An error accessing or recovering a container's sockets.
 #[derive(Debug, Error)]

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use checkpoint_process::sys::ptrace::{self, Registers};
+use dray_process::sys::ptrace::{self, Registers};
 
 /// A traced process that is stopped at syscall entry.
 pub(crate) struct SyscallEntry {

@@ -31,11 +31,11 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use checkpoint_process::freezer::{Freezer, FreezerError};
-use checkpoint_process::inject::{InjectError, inject_syscalls};
-use checkpoint_process::name::Name;
 use dray_linux::error::OsError;
 use dray_linux::process::{descriptors, is_gone};
+use dray_process::freezer::{Freezer, FreezerError};
+use dray_process::inject::{InjectError, inject_syscalls};
+use dray_process::name::Name;
 pub use images::external;
 pub use inspect::{ProcessTerminals, is_terminal};
 pub use plan::TerminalBlocker;

@@ -14,9 +14,9 @@ use thiserror::Error;
 use crate::syscall_entry::SyscallEntry;
 use crate::terminals::{self, Terminal, TerminalError, TerminalSetup};
 use crate::zombies::PendingExits;
-use checkpoint_memory::dirty::process::container_pid;
-use checkpoint_process::freezer::Freezer;
-use checkpoint_process::sys::ptrace::{self, ResumeMode, StopReason};
+use dray_memory::dirty::process::container_pid;
+use dray_process::freezer::Freezer;
+use dray_process::sys::ptrace::{self, ResumeMode, StopReason};
 
 /// An error correcting the syscalls of processes that are being restored.
 #[derive(Debug, Error)]

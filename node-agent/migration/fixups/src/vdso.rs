@@ -18,10 +18,10 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use checkpoint_memory::dirty::process::container_pid;
-use checkpoint_process::kernel::KernelThread;
-use checkpoint_process::sys::ptrace::{self, ResumeMode, StopReason};
-use checkpoint_process::vmas;
+use dray_memory::dirty::process::container_pid;
+use dray_process::kernel::KernelThread;
+use dray_process::sys::ptrace::{self, ResumeMode, StopReason};
+use dray_process::vmas;
 use procfs::process::Process;
 
 /// How long a thread runs between two interruptions.

@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 use procfs::process::{Process, Task};
 
 use crate::vdso::{self, VdsoThread};
-use checkpoint_criu::{HookRefusal, refusal};
-use checkpoint_memory::dirty::process::sharing_address_space;
-use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
-use checkpoint_process::sys::ptrace::{interrupt, seize};
-use checkpoint_process::traced::wait_untraced;
+use dray_criu::{HookRefusal, refusal};
+use dray_memory::dirty::process::sharing_address_space;
+use dray_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
+use dray_process::sys::ptrace::{interrupt, seize};
+use dray_process::traced::wait_untraced;
 
 /// How long to wait for vfork children to call execve(2) before a dump. After that, the container stays
 /// frozen even with a vfork(2) in progress.

@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-use checkpoint_process::freezer::Freezer;
-use checkpoint_process::inject::{InjectError, InjectionSession, inject_syscalls};
-use checkpoint_process::interrupted::{REPEAT, REPEATED_TIMEOUT_MS_MAX, is_repeatable_epoll};
-use checkpoint_process::kernel::KernelThread;
-use checkpoint_process::ranges::PAGE_BYTES;
+use dray_process::freezer::Freezer;
+use dray_process::inject::{InjectError, InjectionSession, inject_syscalls};
+use dray_process::interrupted::{REPEAT, REPEATED_TIMEOUT_MS_MAX, is_repeatable_epoll};
+use dray_process::kernel::KernelThread;
+use dray_process::ranges::PAGE_BYTES;
 
 /// The result of an interrupted call that is continued (`linux/errno.h`).
 pub const CONTINUE: i64 = -516;

@@ -16,9 +16,9 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use checkpoint_process::freezer::Freezer;
-use checkpoint_process::kernel::stat_device;
 use dray_linux::process::descriptors;
+use dray_process::freezer::Freezer;
+use dray_process::kernel::stat_device;
 
 /// Maximum total size of the directory paths queued in the search for inotify-watched files. Bounds memory
 /// use, because a container can have any number of directories.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use crate::syscall_entry::SyscallEntry;
-use checkpoint_process::sys::ptrace;
+use dray_process::sys::ptrace;
 
 /// The highest exit code that CRIU restores.
 const CRIU_EXIT_CODE_MAX: i32 = 127;

@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use checkpoint_fixups::cgroups::CgroupTree;
-use checkpoint_fixups::locks::HeldLock;
-use checkpoint_fixups::terminals::Terminal;
-use checkpoint_fixups::vdso::HandlerReturns;
+use dray_fixups::cgroups::CgroupTree;
+use dray_fixups::locks::HeldLock;
+use dray_fixups::terminals::Terminal;
+use dray_fixups::vdso::HandlerReturns;
 use dray_linux::error::{OsContext, OsError};
 
 /// Name of the file with Dray's content checksums (`verify: contents`) in the CRIU image directory. CRIU
-/// ignores the file. The target node reads at most [`checkpoint_process::bounded::TEXT_BYTES_MAX`] of it, which is enough for 1.5
+/// ignores the file. The target node reads at most [`dray_process::bounded::TEXT_BYTES_MAX`] of it, which is enough for 1.5
 /// TiB of memory.
 pub(crate) const CONTENTS_FILE: &str = "dray-contents.json";
 

@@ -29,7 +29,7 @@ mod shared_locks;
 mod target;
 pub mod zombies;
 
-use checkpoint_fixups::{cgroups, chroot, terminals, vfork};
+use dray_fixups::{cgroups, chroot, terminals, vfork};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -37,8 +37,8 @@ use std::{io, thread};
 
 use thiserror::Error;
 
-use checkpoint_process::freezer::{Freezer, FreezerError};
 use diag::AcceptQueue;
+use dray_process::freezer::{Freezer, FreezerError};
 use facts::{ContainerFacts, ProcessFacts, SocketAccess};
 pub use freeze_time::ObjectCounts;
 pub use frozen::{inspect_frozen, inspect_seized};
@@ -205,7 +205,7 @@ fn terminal_blockers(processes: &[ProcessFacts]) -> Vec<Blocker> {
 
 fn gather(init: i32, freezer: &Freezer, sockets: SocketAccess<'_>) -> Result<ContainerFacts, PreflightError> {
     let failed = |cause| PreflightError::Init { init, cause };
-    checkpoint_process::kernel::ensure_readable().map_err(failed)?;
+    dray_process::kernel::ensure_readable().map_err(failed)?;
     let pids = freezer.pids()?;
     let mut budget = facts::MemoryBudget::default();
     let first = facts::process(init, sockets, &mut budget).map_err(failed)?;

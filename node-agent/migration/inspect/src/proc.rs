@@ -1,7 +1,7 @@
 //! Reads `/proc/PID` for preflight and verification. Sizes are bounded and invalid UTF-8 is replaced, because a container controls
 //! what these files contain.
-use checkpoint_process::bounded::TEXT_BYTES_MAX;
 use dray_linux::mount_view::MountView;
+use dray_process::bounded::TEXT_BYTES_MAX;
 use rustix::buffer::spare_capacity;
 use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, Stat, openat, readlinkat, statat};
 use std::fmt::Display;

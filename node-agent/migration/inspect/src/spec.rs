@@ -1,8 +1,8 @@
 //! The parameters of a CRIU dump or restore, and the privilege limits that a restored container must keep.
 
 use crate::manifest::StdioPipes;
-use checkpoint_criu::SharedNamespaces;
-use checkpoint_process::freezer::Freezer;
+use dray_criu::SharedNamespaces;
+use dray_process::freezer::Freezer;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

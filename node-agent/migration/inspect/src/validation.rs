@@ -27,7 +27,7 @@ mod vdso;
 
 pub use crate::spec::{KernelMount, RestoreSecurityContext};
 
-use checkpoint_criu::wire;
+use dray_criu::wire;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -36,7 +36,7 @@ use thiserror::Error;
 
 use crate::manifest::DumpManifest;
 use crate::spec::RestoreSpec;
-use checkpoint_fixups::locks::HeldLock;
+use dray_fixups::locks::HeldLock;
 use images::ImageDir;
 
 /// A restriction of this node that was missing from the CRIU images and that image validation added.

@@ -44,11 +44,11 @@ use thiserror::Error;
 use crate::manifest::{SNAPSHOT_FILE, StdioPipes};
 use crate::spec::{DumpSpec, RestoreSpec, TcpRestoreMode};
 use crate::validation::AddedRestriction;
-use checkpoint_process::freezer::Freezer;
-use checkpoint_process::threads::{BackgroundJob, THIS_THREAD, raise_priority};
 use container::{Container, Side};
 use contents::ContentChecksums;
 pub use contents::has_contents;
+use dray_process::freezer::Freezer;
+use dray_process::threads::{BackgroundJob, THIS_THREAD, raise_priority};
 use inspect::Inspection;
 pub use options::{Socket, SocketOption};
 use snapshot::{Difference, Snapshot};
@@ -78,7 +78,7 @@ pub enum VerifyError {
     Changed(String),
     /// The restored container's memory differs from the frozen one's.
     #[error(transparent)]
-    Contents(#[from] checkpoint_process::checksums::ContentsDiffer),
+    Contents(#[from] dray_process::checksums::ContentsDiffer),
 }
 
 /// The first phase of recording a container's state on the source node, for comparison after the restore. It

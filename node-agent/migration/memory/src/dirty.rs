@@ -27,9 +27,9 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-use checkpoint_process::freezer::{Freezer, FreezerError};
-use checkpoint_process::ranges::Ranges;
 use dray_linux::error::OsError;
+use dray_process::freezer::{Freezer, FreezerError};
+use dray_process::ranges::Ranges;
 
 mod direct;
 mod engine;

@@ -19,14 +19,14 @@
 //! would take 6 to 20 ms.
 //!
 //! CRIU also reads `/proc/PID/smaps`, which makes the kernel walk every page. For a process with excluded
-//! memory, CRIU gets a synthetic file without the page statistics ([`checkpoint_process::vmas`]).
+//! memory, CRIU gets a synthetic file without the page statistics ([`dray_process::vmas`]).
 //!
 //! If the supervisor cannot handle a query, the syscall goes to the kernel unchanged. CRIU then dumps that
 //! memory too, which is slow but harmless.
 
 use std::collections::BTreeMap;
 
-use checkpoint_process::ranges::Ranges;
+use dray_process::ranges::Ranges;
 
 mod emulate;
 mod filter;

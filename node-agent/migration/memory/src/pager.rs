@@ -37,7 +37,7 @@ mod serve;
 mod space;
 pub mod supply;
 
-use checkpoint_process::threads::map_in_parallel;
+use dray_process::threads::map_in_parallel;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
@@ -53,9 +53,9 @@ use thiserror::Error;
 
 use crate::dirty::process::container_pid;
 use crate::pages::{ProcessPages, SealedStore, UnsealError};
-use checkpoint_process::error::chain;
 use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
 use dray_linux::process::{has_exited, pidfd};
+use dray_process::error::chain;
 
 use absent::AbsentPages;
 pub use attach::AttachError;

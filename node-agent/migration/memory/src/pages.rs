@@ -27,7 +27,7 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
+use dray_process::ranges::{PAGE_BYTES, Ranges, Span};
 
 use backing::Backing;
 use dray_linux::error::{OsContext, OsError};

@@ -5,9 +5,9 @@
 
 use std::os::unix::fs::FileExt as _;
 
-use checkpoint_process::kernel::{KernelStruct, read_kernel};
-use checkpoint_process::ranges::Span;
 use dray_linux::process::open_memory;
+use dray_process::kernel::{KernelStruct, read_kernel};
+use dray_process::ranges::Span;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 

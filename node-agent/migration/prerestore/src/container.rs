@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 
-use checkpoint_inspect::spec::{DumpSpec, RestoreSecurityContext};
-use checkpoint_memory::dirty::DirtyTracking;
-use checkpoint_process::kernel::{KernelStruct, KernelThread, read_kernel};
+use dray_inspect::spec::{DumpSpec, RestoreSecurityContext};
+use dray_memory::dirty::DirtyTracking;
+use dray_process::kernel::{KernelStruct, KernelThread, read_kernel};
 
 use crate::error::{Result, Unsupported, require};
 use crate::{INIT, Id};

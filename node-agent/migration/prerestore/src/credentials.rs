@@ -6,8 +6,8 @@
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 
-use checkpoint_inspect::spec::RestoreSecurityContext;
-use checkpoint_process::kernel::{KernelStruct, read_kernel};
+use dray_inspect::spec::RestoreSecurityContext;
+use dray_process::kernel::{KernelStruct, read_kernel};
 use serde::{Deserialize, Serialize};
 
 use crate::container::SourceSpec;

@@ -3,8 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
-use checkpoint_process::freezer::FreezerError;
-use checkpoint_process::inject::InjectError;
+use dray_process::freezer::FreezerError;
+use dray_process::inject::InjectError;
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 

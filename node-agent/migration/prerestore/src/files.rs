@@ -19,7 +19,7 @@ mod unix;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use checkpoint_fixups::locks::HeldLock;
+use dray_fixups::locks::HeldLock;
 use serde::{Deserialize, Serialize};
 
 use self::epoll::Epoll;

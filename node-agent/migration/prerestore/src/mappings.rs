@@ -10,11 +10,11 @@ use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 
-use checkpoint_inspect::preflight::{is_overwritten, maps_other_version};
-use checkpoint_memory::dirty::{DirtyTracking, read_pages};
-use checkpoint_process::maps::map_files_path;
-use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
-use checkpoint_process::vmas::{self, Vma};
+use dray_inspect::preflight::{is_overwritten, maps_other_version};
+use dray_memory::dirty::{DirtyTracking, read_pages};
+use dray_process::maps::map_files_path;
+use dray_process::ranges::{PAGE_BYTES, Ranges, Span};
+use dray_process::vmas::{self, Vma};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 

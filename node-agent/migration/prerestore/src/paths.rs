@@ -9,8 +9,8 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use checkpoint_memory::dirty::maps::is_shared_memory;
 use dray_linux::mount_view::MountView;
+use dray_memory::dirty::maps::is_shared_memory;
 use rustix::fs::{Mode, OFlags, ResolveFlags, fstat, openat2};
 use serde::{Deserialize, Serialize};
 
@@ -270,7 +270,7 @@ impl UnnamedFile {
 
     /// Nothing keeps the file open, or it would stay in the task's memory after the task has closed it.
     pub(crate) fn open(&self) -> io::Result<fs::File> {
-        checkpoint_memory::dirty::open_unnamed(&self.link, self.inode())
+        dray_memory::dirty::open_unnamed(&self.link, self.inode())
     }
 }
 

@@ -3,7 +3,7 @@
 use std::ffi::CString;
 use std::sync::Arc;
 
-use checkpoint_process::kernel::KernelStruct;
+use dray_process::kernel::KernelStruct;
 use serde::{Deserialize, Serialize};
 
 use crate::container::{Process, SourceSpec, words};

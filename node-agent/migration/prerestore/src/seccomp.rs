@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use checkpoint_process::kernel::{KernelStruct, read_kernel};
+use dray_process::kernel::{KernelStruct, read_kernel};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 

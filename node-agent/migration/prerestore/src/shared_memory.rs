@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::ffi::CString;
 
-use checkpoint_process::ranges::Span;
+use dray_process::ranges::Span;
 use serde::{Deserialize, Serialize};
 
 use crate::container::SourceSpec;

@@ -1,6 +1,6 @@
 //! Signal handlers and pending signals (signal(7)).
 
-use checkpoint_process::kernel::KernelStruct;
+use dray_process::kernel::KernelStruct;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 

@@ -9,7 +9,7 @@ mod stop;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use checkpoint_memory::dirty::PageBatch;
+use dray_memory::dirty::PageBatch;
 use tracing::instrument;
 
 use self::describe::Describer;

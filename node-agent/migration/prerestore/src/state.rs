@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use checkpoint_fixups::locks::HeldLock;
-use checkpoint_inspect::spec::RestoreSecurityContext;
+use dray_fixups::locks::HeldLock;
+use dray_inspect::spec::RestoreSecurityContext;
 use serde::{Deserialize, Serialize};
 
 use crate::aio::AioContext;

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 
-use checkpoint_process::maps::map_files_path;
-use checkpoint_process::ranges::PAGE_BYTES;
 use dray_linux::process::on_own_thread;
+use dray_process::maps::map_files_path;
+use dray_process::ranges::PAGE_BYTES;
 use nix::sched::{CloneFlags, setns};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;

@@ -9,15 +9,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use std::{fs, io, thread};
 
-use checkpoint_inspect::preflight::copy_fits;
-use checkpoint_inspect::spec::RestoreSecurityContext;
-use checkpoint_memory::pages::FIRST_MEMFD_NUMBER;
-use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer};
-use checkpoint_process::ranges::{Ranges, Span};
-use checkpoint_process::sys::pagemap::supported_guard_category;
-use checkpoint_process::sys::sched;
-use checkpoint_process::vmas;
+use dray_inspect::preflight::copy_fits;
+use dray_inspect::spec::RestoreSecurityContext;
 use dray_linux::background::drop_in_background;
+use dray_memory::pages::FIRST_MEMFD_NUMBER;
+use dray_process::freezer::{FREEZE_TIMEOUT, Freezer};
+use dray_process::ranges::{Ranges, Span};
+use dray_process::sys::pagemap::supported_guard_category;
+use dray_process::sys::sched;
+use dray_process::vmas;
 use tracing::instrument;
 
 pub use self::dry_run::dry_run;

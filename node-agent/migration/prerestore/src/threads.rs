@@ -3,10 +3,10 @@
 use std::ffi::{CStr, CString};
 use std::io;
 
-use checkpoint_inspect::spec::RestoreSecurityContext;
-use checkpoint_process::kernel::KernelStruct;
-use checkpoint_process::sys::process::robust_list;
-use checkpoint_process::sys::sched::io_priority;
+use dray_inspect::spec::RestoreSecurityContext;
+use dray_process::kernel::KernelStruct;
+use dray_process::sys::process::robust_list;
+use dray_process::sys::sched::io_priority;
 use rustix::thread::{CpuSet, Pid, sched_getaffinity};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;

@@ -8,7 +8,7 @@ use std::fs;
 use std::io;
 use std::time::Duration;
 
-use checkpoint_process::kernel::KernelStruct;
+use dray_process::kernel::KernelStruct;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use checkpoint_process::ranges::{Ranges, Span};
+use dray_process::ranges::{Ranges, Span};
 use serde::{Deserialize, Serialize};
 
 use crate::budget::{LAYOUT_BYTES_MAX, UPDATE_BYTES_MAX};

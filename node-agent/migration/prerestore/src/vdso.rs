@@ -10,10 +10,10 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 
-use checkpoint_fixups::vdso::handler_returns;
-use checkpoint_process::kernel::KernelThread;
-use checkpoint_process::ranges::Span;
+use dray_fixups::vdso::handler_returns;
 use dray_linux::process::open_memory;
+use dray_process::kernel::KernelThread;
+use dray_process::ranges::Span;
 use elf::ElfBytes;
 use elf::endian::LittleEndian;
 use serde::{Deserialize, Serialize};

@@ -5,11 +5,11 @@ use std::io;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use checkpoint_fixups::waits::{CONTINUE, plan_writes};
-use checkpoint_process::interrupted::{REPEAT, is_repeatable_epoll};
-use checkpoint_process::kernel::KernelThread;
-use checkpoint_process::ranges::Span;
-use checkpoint_process::sys::ptrace;
+use dray_fixups::waits::{CONTINUE, plan_writes};
+use dray_process::interrupted::{REPEAT, is_repeatable_epoll};
+use dray_process::kernel::KernelThread;
+use dray_process::ranges::Span;
+use dray_process::sys::ptrace;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 

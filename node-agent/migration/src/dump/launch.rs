@@ -5,15 +5,15 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
-use checkpoint_criu::rpc::{CriuOptions, CriuRequest, Kind};
-use checkpoint_criu::session::CriuEnvironment;
-use checkpoint_criu::{Criu, CriuSession, CriuSessionError, SharedNamespaces};
-use checkpoint_fixups::{terminals, watches};
-use checkpoint_inspect::manifest::{SHARED_PIDS_KEY, mount_key};
-use checkpoint_inspect::spec::DumpSpec;
-use checkpoint_process::threads::raise_priority;
+use dray_criu::rpc::{CriuOptions, CriuRequest, Kind};
+use dray_criu::session::CriuEnvironment;
+use dray_criu::{Criu, CriuSession, CriuSessionError, SharedNamespaces};
+use dray_fixups::{terminals, watches};
+use dray_inspect::manifest::{SHARED_PIDS_KEY, mount_key};
+use dray_inspect::spec::DumpSpec;
 use dray_linux::error::{OsContext, OsError};
 use dray_linux::mount_view::MountView;
+use dray_process::threads::raise_priority;
 
 /// The name of CRIU's log within the log directory.
 const DUMP_LOG_FILE: &str = "dump.log";

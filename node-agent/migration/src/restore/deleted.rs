@@ -9,10 +9,10 @@ use std::time::{Duration, SystemTime};
 
 use super::memfds::set_attributes;
 use super::{RestoreError, RestoreSpec};
-use checkpoint_criu::ghosts::{self, Ghost};
-use checkpoint_criu::memfds::MemfdAttributes;
-use checkpoint_memory::pages::{MemfdKind, ReceivedMemfd};
+use dray_criu::ghosts::{self, Ghost};
+use dray_criu::memfds::MemfdAttributes;
 use dray_linux::error::OsContext;
+use dray_memory::pages::{MemfdKind, ReceivedMemfd};
 
 /// Patches the images, which are validated afterwards. Each deleted file is in the root of its mount under a temporary
 /// name, which this removes.

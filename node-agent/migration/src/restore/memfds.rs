@@ -6,11 +6,11 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{Gid, Mode, SealFlags, Uid, fchmod, fchown, fcntl_add_seals, ftruncate};
 
 use super::{RestoreError, RestoreSpec};
-use checkpoint_criu::memfds::{MemfdAttributes, inherit_key, make_external, memfd_key};
-use checkpoint_criu::rpc::InheritFd;
-use checkpoint_memory::pages::{MemfdKind, ReceivedMemfd};
-use checkpoint_process::inject::inject_syscalls;
+use dray_criu::memfds::{MemfdAttributes, inherit_key, make_external, memfd_key};
+use dray_criu::rpc::InheritFd;
 use dray_linux::error::OsContext;
+use dray_memory::pages::{MemfdKind, ReceivedMemfd};
+use dray_process::inject::inject_syscalls;
 
 /// The seals of the memfds. They are added once all mappings exist, because they may forbid writable ones.
 #[derive(Debug, Default)]

@@ -9,18 +9,18 @@ use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 
 use super::{RestoreError, RestorePhases, RestoredContainer};
-use checkpoint_criu::join::NamespaceJoiner;
-use checkpoint_criu::session::{CriuEvent, CriuNotification, CriuSessionError, HookRefusal, HookResult};
-use checkpoint_criu::{SharedNamespaces, refusal};
-use checkpoint_fixups::cgroups::CgroupTree;
-use checkpoint_fixups::locks::{self, HeldLock};
-use checkpoint_fixups::terminals::Terminal;
-use checkpoint_fixups::tracer::RestoreTracer;
-use checkpoint_inspect::spec::RestoreSpec;
-use checkpoint_inspect::validation::AddedRestriction;
-use checkpoint_inspect::verify::{RestoreVerifier, SnapshotLoader, VerifyError};
-use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer};
+use dray_criu::join::NamespaceJoiner;
+use dray_criu::session::{CriuEvent, CriuNotification, CriuSessionError, HookRefusal, HookResult};
+use dray_criu::{SharedNamespaces, refusal};
+use dray_fixups::cgroups::CgroupTree;
+use dray_fixups::locks::{self, HeldLock};
+use dray_fixups::terminals::Terminal;
+use dray_fixups::tracer::RestoreTracer;
+use dray_inspect::spec::RestoreSpec;
+use dray_inspect::validation::AddedRestriction;
+use dray_inspect::verify::{RestoreVerifier, SnapshotLoader, VerifyError};
 use dray_linux::error::OsContext;
+use dray_process::freezer::{FREEZE_TIMEOUT, Freezer};
 
 /// What a restore learns from the dump's manifest and from validating the CRIU images, before CRIU reads
 /// them.

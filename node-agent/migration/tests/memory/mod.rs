@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
-use container_checkpoint::{PAGE_BYTES, PageStore, Ranges, Span};
+use dray_migration::{PAGE_BYTES, PageStore, Ranges, Span};
 
 /// Returns the content of each present private page of `pid`, by address.
 pub(crate) fn contents(pid: i32) -> BTreeMap<u64, Vec<u8>> {

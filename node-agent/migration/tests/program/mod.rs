@@ -10,7 +10,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::Duration;
 
-use container_checkpoint::Freezer;
+use dray_migration::Freezer;
 
 /// Environment variable that selects the helper process's role.
 const ROLE: &str = "DRAY_TEST_ROLE";

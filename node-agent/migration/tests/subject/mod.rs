@@ -10,9 +10,9 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use container_checkpoint::PageStore;
-use container_checkpoint::inject::{InjectError, inject_syscalls};
-use container_checkpoint::pager::{Pager, PagerReport};
+use dray_migration::PageStore;
+use dray_migration::inject::{InjectError, inject_syscalls};
+use dray_migration::pager::{Pager, PagerReport};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::{memory, scenarios};

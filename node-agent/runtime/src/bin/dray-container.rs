@@ -4,10 +4,10 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use container_runtime::{Bundle, Runtime, ShimEvent};
+use dray_runtime::{Bundle, Runtime, ShimEvent};
 
 fn main() -> ExitCode {
-    if let Some(code) = container_runtime::dispatch(std::env::args_os()) {
+    if let Some(code) = dray_runtime::dispatch(std::env::args_os()) {
         return code;
     }
     let args: Vec<String> = std::env::args().skip(1).collect();

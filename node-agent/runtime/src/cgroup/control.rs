@@ -1,6 +1,6 @@
 //! Creates, joins, freezes, kills and removes cgroups.
 
-use container_checkpoint::freezer::{Freezer, FreezerError};
+use dray_migration::freezer::{Freezer, FreezerError};
 use std::fs::{self, File, OpenOptions};
 use std::io::Read;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

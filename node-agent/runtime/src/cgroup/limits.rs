@@ -430,7 +430,7 @@ mod tests {
             .expect_err("gone");
         let path = dir.path().join("gone/pids.max");
         let expected = format!("failed to write {}: No such file or directory (os error 2)", path.display());
-        assert_eq!(container_checkpoint::chain(&error), expected);
+        assert_eq!(dray_migration::chain(&error), expected);
     }
 
     #[test]

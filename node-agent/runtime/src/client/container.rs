@@ -6,8 +6,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use container_checkpoint::SealedStore;
-use container_checkpoint::pager::supply::PagerConnection;
+use dray_migration::SealedStore;
+use dray_migration::pager::supply::PagerConnection;
 
 use crate::channel::Channel;
 use crate::exec::{Exec, ExecError, ExecJob, ExecRequest};

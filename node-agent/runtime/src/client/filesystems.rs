@@ -16,11 +16,11 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use container_volume::LayerDisk;
 use dray_linux::error::{OsContext, OsError};
 use dray_linux::inodes::{FIRST_CONTAINER_INODE, skip_reserved_inodes};
 use dray_linux::mount::{attach, is_mount_point, link_across_mounts, remove_mount};
 use dray_linux::process::on_own_thread;
+use dray_volume::LayerDisk;
 use nix::sched::{CloneFlags, setns, unshare};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, syncfs, utimensat};
 use rustix::mount::{FsPickFlags, fsconfig_reconfigure, fspick};
@@ -187,7 +187,7 @@ impl Runtime {
 fn open_writable_layer(bundle: &Bundle) -> Result<(), CreateError> {
     let layer = bundle.writable_layer();
     let opened = layer.number_from(FIRST_CONTAINER_INODE).and_then(|()| layer.limit(bundle.writable_bytes));
-    Ok(opened.map_err(container_volume::CreateError::from)?)
+    Ok(opened.map_err(dray_volume::CreateError::from)?)
 }
 
 /// Mounts an overlay on a thread of its own, whose directory, credentials and namespace that changes.

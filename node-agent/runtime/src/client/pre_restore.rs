@@ -5,9 +5,9 @@ use std::io;
 use std::os::fd::AsFd;
 use std::path::Path;
 
-use container_checkpoint::locks::HeldLock;
 use dray_linux::error::OsContext;
 use dray_linux::process::on_own_thread;
+use dray_migration::locks::HeldLock;
 use nix::sched::{CloneFlags, setns, unshare};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 use rustix::mount::{MoveMountFlags, move_mount};

@@ -26,10 +26,10 @@ use crate::protocol::{Refusal, refused};
 use crate::state::exit_of;
 use crate::sys::{close_all_but, default_signal_actions, send_signal, take_stdin};
 use crate::terminal::{connect_stdio, connect_terminal, open_terminal};
-use container_checkpoint::Freezer;
 use dray_linux::error::{OsContext, OsError};
 use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
 use dray_linux::process::{wait_either, wait_readable};
+use dray_migration::Freezer;
 
 /// Timeout for an exec command to exit after it has been killed.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);

@@ -6,7 +6,7 @@ use dray_linux::clock::unix_ms;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use container_checkpoint::SharedNamespaces;
+use dray_migration::SharedNamespaces;
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 
 use super::{Shim, log_error, log_failure};

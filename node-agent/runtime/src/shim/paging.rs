@@ -13,10 +13,10 @@
 
 use std::os::fd::{BorrowedFd, OwnedFd};
 
-use container_checkpoint::SealedStore;
-use container_checkpoint::criu::{HookRefusal, HookResult, refusal};
-use container_checkpoint::pager::{Pager, PagerReport};
-use container_checkpoint::pages::UnsealError;
+use dray_migration::SealedStore;
+use dray_migration::criu::{HookRefusal, HookResult, refusal};
+use dray_migration::pager::{Pager, PagerReport};
+use dray_migration::pages::UnsealError;
 
 use super::{Shim, log_failure};
 use crate::protocol::ShimEvent;

@@ -8,19 +8,19 @@
 
 mod blank;
 
-use container_checkpoint::{Criu, Freezer, MountSource, RestoreSpec, chain};
+use dray_migration::{Criu, Freezer, MountSource, RestoreSpec, chain};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 use std::{fs, io};
 
-use container_checkpoint::criu::{CriuEvent, CriuNotification, HookRefusal, HookResult};
-use container_checkpoint::locks::{HeldLock, reacquire_frozen};
-use container_checkpoint::manifest::DumpManifest;
-use container_checkpoint::pages::{MemfdOrigin, ReceivedMemfd};
-use container_checkpoint::restore::{PreparedRestore, prepare, set_parent_death_signal};
-use container_checkpoint::verify::has_contents;
+use dray_migration::criu::{CriuEvent, CriuNotification, HookRefusal, HookResult};
+use dray_migration::locks::{HeldLock, reacquire_frozen};
+use dray_migration::manifest::DumpManifest;
+use dray_migration::pages::{MemfdOrigin, ReceivedMemfd};
+use dray_migration::restore::{PreparedRestore, prepare, set_parent_death_signal};
+use dray_migration::verify::has_contents;
 use rustix::fs::CWD;
 use rustix::mount::{
     MountPropagationFlags, MoveMountFlags, OpenTreeFlags, mount_bind, mount_change, move_mount, open_tree,

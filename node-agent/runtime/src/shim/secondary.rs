@@ -4,7 +4,7 @@
 use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
 
-use container_checkpoint::SharedNamespaces;
+use dray_migration::SharedNamespaces;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl::{set_child_subreaper, set_dumpable};
 use rustix::process::{Pid, PidfdFlags, WaitId, WaitIdOptions, pidfd_open, waitid};

@@ -5,8 +5,8 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use container_checkpoint::criu::wire::{self, RawMessage};
-use container_runtime::{Bundle, RestoreHook, ShimEvent};
+use dray_migration::criu::wire::{self, RawMessage};
+use dray_runtime::{Bundle, RestoreHook, ShimEvent};
 use nix::sys::stat::stat;
 
 use crate::node::{HOST_ID_BASE, Node, TEST_TIMEOUT, eventually, sh};
@@ -89,8 +89,8 @@ fn add_memfd_with_taken_id(dir: &Path) {
 }
 
 fn add_lock(dir: &Path) {
-    use container_checkpoint::locks::{FileLock, HeldLock, LockAccess, LockKind};
-    let mut manifest = container_checkpoint::manifest::DumpManifest::read(dir).expect("read");
+    use dray_migration::locks::{FileLock, HeldLock, LockAccess, LockKind};
+    let mut manifest = dray_migration::manifest::DumpManifest::read(dir).expect("read");
     let lock = FileLock { kind: LockKind::Posix, access: LockAccess::Read, start: 0, last: Some(u64::MAX) };
     manifest.locks.push(HeldLock { process: 1, fd: 1, lock, needs_birth_time: false });
     manifest.write(dir).expect("write");
@@ -178,7 +178,7 @@ fn resume(
     from: &Bundle,
     to: &Bundle,
     checkpoint: &Checkpoint,
-) -> (container_runtime::Container, i32) {
+) -> (dray_runtime::Container, i32) {
     let (container, _events) = restore_until(node, from, to, checkpoint, RestoreHook::PostRestore);
     container.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
     eventually("the container resumes", || node.log(to).len() > 6);

@@ -9,10 +9,10 @@ use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use container_checkpoint::files::{TreeApplyError, TreeReceiver, TreeSender, TreeState};
-use container_runtime::Bundle;
-use container_volume::LayerDisk;
 use dray_linux::inodes::create_unnamed;
+use dray_migration::files::{TreeApplyError, TreeReceiver, TreeSender, TreeState};
+use dray_runtime::Bundle;
+use dray_volume::LayerDisk;
 use proptest::prelude::*;
 
 use crate::Checkpoint;

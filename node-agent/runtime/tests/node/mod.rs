@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use container_runtime::{
+use dray_runtime::{
     Bundle, CgroupRoot, Container, ContainerExit, IdMap, InstanceId, LogLimits, Runtime, ShimEvent,
     SpecOverrides, build_spec, log_files,
 };
@@ -63,7 +63,7 @@ impl Node {
             cgroup: self.cgroups.instance(&instance),
             link: None,
             secret_env: None,
-            role: container_runtime::ContainerRole::Standalone,
+            role: dray_runtime::ContainerRole::Standalone,
             logs: LogLimits::default(),
             journal: None,
             files: Vec::new(),

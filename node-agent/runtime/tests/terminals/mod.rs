@@ -5,8 +5,8 @@ use std::io::Write;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::Path;
 
-use container_checkpoint::{Freezer, preflight};
-use container_runtime::{Bundle, Container, RestoreHook, ShimEvent, SpecOverrides, bind_shared};
+use dray_migration::{Freezer, preflight};
+use dray_runtime::{Bundle, Container, RestoreHook, ShimEvent, SpecOverrides, bind_shared};
 use procfs::process::Process;
 use rustix::fs::{OFlags, fcntl_getfl};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};

@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt as _;
 
 use anyhow::{Context as _, Result};
-use container_volume::{BlockSender, LocalReplica, LoopDevice};
+use dray_volume::{BlockSender, LocalReplica, LoopDevice};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
@@ -73,7 +73,7 @@ impl LocalVolume {
     pub(super) fn unmount(&self, machine: &Machine) -> Result<()> {
         let links = &machine.volume_links;
         let device = links.sender(&self.dir).and_then(|_| LoopDevice::find(&self.image()).ok()?);
-        container_volume::unmount(&self.mount_point())?;
+        dray_volume::unmount(&self.mount_point())?;
 
         if let Some(shared) = links.take_sender(&self.dir)
             && let Some(device) = device

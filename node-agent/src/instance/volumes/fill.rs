@@ -3,7 +3,7 @@
 use super::{LocalVolume, volumes};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
-use container_image::ImageFiles;
+use dray_image::ImageFiles;
 use dray_model::ids::InstanceId;
 use dray_model::spec::{Container, VolumeMount};
 use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr, syncfs};

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Result, ensure};
-use checkpoint_prerestore::{Error, Unsupported};
-use container_runtime::Bundle;
+use dray_prerestore::{Error, Unsupported};
+use dray_runtime::Bundle;
 use rustix::fs::{lgetxattr, llistxattr};
 
 use crate::machine::Machine;

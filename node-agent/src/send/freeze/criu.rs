@@ -4,8 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use container_checkpoint::dump::DumpPhases;
-use container_checkpoint::{FrozenDump, PreparedDump};
+use dray_migration::dump::DumpPhases;
+use dray_migration::{FrozenDump, PreparedDump};
 use dray_model::spec::MigrationEngine;
 use parking_lot::Mutex;
 use tokio::task::{JoinHandle, spawn_blocking};

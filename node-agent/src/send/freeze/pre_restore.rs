@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
-use checkpoint_prerestore::{Error, FrozenScan, StoppedThreads, Unsupported, Update};
-use container_checkpoint::verify;
+use dray_migration::verify;
 use dray_model::spec::MigrationEngine;
+use dray_prerestore::{Error, FrozenScan, StoppedThreads, Unsupported, Update};
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 

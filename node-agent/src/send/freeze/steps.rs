@@ -15,11 +15,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use container_checkpoint::preflight::diag::{PendingSockets, pending_sockets};
-use container_network::{Flow, IncomingBuffer};
 use dray_linux::clock::unix_us;
+use dray_migration::preflight::diag::{PendingSockets, pending_sockets};
 use dray_model::ids::InstanceId;
 use dray_model::spec::MigrationEngine;
+use dray_network::{Flow, IncomingBuffer};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};

@@ -7,12 +7,12 @@
 use crate::rpc::{ResponseSender, ResponseStream};
 use crate::serve::AgentService;
 use crate::serve::selected::SelectedContainer;
-use container_runtime::CopyRequest;
 use dray_model::MigrationPhase;
 use dray_model::assignment::Assignment;
 use dray_proto::v1::copy_in_request::Message;
 use dray_proto::v1::copy_out_response::Message as ResponseMessage;
 use dray_proto::v1::{CopyDone, CopyInRequest, CopyInResponse, CopyInStart, CopyOutRequest, CopyOutResponse};
+use dray_runtime::CopyRequest;
 use std::process::Output;
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};

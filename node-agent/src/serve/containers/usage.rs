@@ -5,10 +5,10 @@ use crate::rpc;
 use crate::serve::AgentService;
 use crate::serve::selected::SelectedContainer;
 use anyhow::Result;
-use container_runtime::ProcessInfo;
 use dray_linux::clock::boot_ms;
 use dray_proto::time::{duration, from_ms};
 use dray_proto::v1::{ContainerProcess, ContainerStats, StatsResponse, TopRequest, TopResponse};
+use dray_runtime::ProcessInfo;
 use std::time::Duration;
 use tonic::Status;
 

@@ -3,9 +3,9 @@
 use crate::files::PathContext as _;
 use anyhow::Result;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use container_runtime::log_files;
 use dray_proto::time::{WireTime, from_ms};
 use dray_proto::v1::{LogCursor, LogLine, Stream};
+use dray_runtime::log_files;
 use serde::Deserialize;
 use std::fs::File;
 use std::io::{BufRead, BufReader, ErrorKind, Seek, SeekFrom};

@@ -1,6 +1,6 @@
 use super::*;
 use crate::machine::volume_links::unshared;
-use container_volume::BlockReceiver;
+use dray_volume::BlockReceiver;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

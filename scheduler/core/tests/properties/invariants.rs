@@ -4,10 +4,10 @@ use dray_model::assignment::Assignment;
 use dray_model::ids::{CheckpointName, NodeName, TaskId};
 use dray_model::migration::FreezeTrigger;
 use dray_model::{CheckpointPhase, DesiredState, Liveness, Migration, MigrationPhase, Task, TaskPhase};
+use dray_scheduler_core::assignment::CheckpointAssignments;
+use dray_scheduler_core::plan::PlannerConfig;
+use dray_scheduler_core::{AffectedNodes, Lane, State, assignment};
 use proptest::prelude::*;
-use scheduler_core::assignment::CheckpointAssignments;
-use scheduler_core::plan::PlannerConfig;
-use scheduler_core::{AffectedNodes, Lane, State, assignment};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Checks all invariants across one log entry.

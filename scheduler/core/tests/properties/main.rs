@@ -14,14 +14,14 @@ use dray_model::node::{Capabilities, NodeInfo};
 use dray_model::resources::ResourceAmounts;
 use dray_model::spec::{Labels, MigrationOverrides, OnTimeout, WorkloadSpec};
 use dray_model::{DesiredState, TaskPhase};
+use dray_scheduler_core::apply::is_redundant;
+use dray_scheduler_core::balance::{RebalanceTrigger, balance};
+use dray_scheduler_core::codec::{decode_state, encode_state};
+use dray_scheduler_core::command::{CheckpointRequest, ImportedImage, NodeReport};
+use dray_scheduler_core::plan::PlannerConfig;
+use dray_scheduler_core::{Command, Op, Refusal, Reply, State, apply, assignment, plan};
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
-use scheduler_core::apply::is_redundant;
-use scheduler_core::balance::{RebalanceTrigger, balance};
-use scheduler_core::codec::{decode_state, encode_state};
-use scheduler_core::command::{CheckpointRequest, ImportedImage, NodeReport};
-use scheduler_core::plan::PlannerConfig;
-use scheduler_core::{Command, Op, Refusal, Reply, State, apply, assignment, plan};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -338,8 +338,8 @@ impl World {
             prop_assert!(outcome.changes.is_empty(), "a redundant command changed {:?}", outcome.changes);
         }
         // The second replica applies the entry after an encode/decode round trip.
-        let bytes = scheduler_core::codec::encode_command(&command).unwrap();
-        let same = scheduler_core::codec::decode_command(&bytes).unwrap();
+        let bytes = dray_scheduler_core::codec::encode_command(&command).unwrap();
+        let same = dray_scheduler_core::codec::decode_command(&bytes).unwrap();
         let second = apply(&mut self.other, index, &same);
         prop_assert_eq!(&outcome, &second, "replicas differ");
         if outcome.result.is_err() {
@@ -404,7 +404,10 @@ impl World {
     /// Plans and applies the steps immediately, checking that every step is accepted.
     fn plan(&mut self) -> Result<(), TestCaseError> {
         let plan = plan(&self.state, self.now_ms, &PlannerConfig::default());
-        prop_assert_eq!(&plan, &scheduler_core::plan(&self.other, self.now_ms, &PlannerConfig::default()));
+        prop_assert_eq!(
+            &plan,
+            &dray_scheduler_core::plan(&self.other, self.now_ms, &PlannerConfig::default())
+        );
         let admissions = plan::admissions_after(&plan.steps, &self.state, &PlannerConfig::default());
         for step in plan.steps.into_iter().chain(admissions) {
             let refusal = self.apply(step.op.clone())?.err();

@@ -19,11 +19,11 @@ use dray_model::resources::ResourceAmounts;
 use dray_model::spec::{Labels, MigrationOverrides, WorkloadSpec};
 use dray_model::task::{Exit, Migratability};
 use dray_model::{CpuFeatures, CpuMillis, DesiredState, MemoryBytes, TaskPhase};
-use scheduler_core::apply::apply_noop;
-use scheduler_core::command::{CheckpointRequest, ImportedCheckpoint, ImportedImage, NodeReport};
-use scheduler_core::place::{ClusterSnapshot, choose_targets, plan_drain};
-use scheduler_core::plan::PlannerConfig;
-use scheduler_core::{Change, Command, Op, Refusal, Reply, State, apply, assignment, plan};
+use dray_scheduler_core::apply::apply_noop;
+use dray_scheduler_core::command::{CheckpointRequest, ImportedCheckpoint, ImportedImage, NodeReport};
+use dray_scheduler_core::place::{ClusterSnapshot, choose_targets, plan_drain};
+use dray_scheduler_core::plan::PlannerConfig;
+use dray_scheduler_core::{Change, Command, Op, Refusal, Reply, State, apply, assignment, plan};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
@@ -236,7 +236,7 @@ impl Bench {
             "pause-task" => Op::PauseTask { task: args.at(1).parse().unwrap(), paused: true },
             "unpause-task" => Op::PauseTask { task: args.at(1).parse().unwrap(), paused: false },
             "stop" => Op::StopTask { task: args.at(1).parse().unwrap() },
-            "preempt" => Op::Preempt(scheduler_core::command::Preemption {
+            "preempt" => Op::Preempt(dray_scheduler_core::command::Preemption {
                 pending: args.at(1).parse().unwrap(),
                 node: name(args.at(2)),
                 victims: vec![args.at(3).parse().unwrap()],
@@ -277,7 +277,7 @@ impl Bench {
         let volume = |name: &&str| {
             let id = name.parse().unwrap();
             let dir = dray_model::VolumeDir::new(&id, self.now_ms, dray_model::Epoch(0));
-            scheduler_core::command::ImportedVolume { id, dir, size_bytes: 1 << 30 }
+            dray_scheduler_core::command::ImportedVolume { id, dir, size_bytes: 1 << 30 }
         };
         Op::ImportVolume {
             node: name(args.at(1)),

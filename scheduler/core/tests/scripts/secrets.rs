@@ -2,8 +2,8 @@
 
 use crate::bench::ScriptArgs;
 use dray_model::secret::{OnChange, SealedValue, SecretFile, SecretKind, SecretRef};
-use scheduler_core::command::SecretWrite;
-use scheduler_core::{Op, State};
+use dray_scheduler_core::command::SecretWrite;
+use dray_scheduler_core::{Op, State};
 
 pub(crate) fn source(reference: &str) -> SecretRef {
     SecretRef::new(SecretKind::Secret, reference)

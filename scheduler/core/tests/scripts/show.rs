@@ -9,10 +9,10 @@ use dray_model::job::JobRun;
 use dray_model::migration::{DirtyTracking, FreezeTrigger};
 use dray_model::update::Revision;
 use dray_model::{Checkpoint, MemoryBytes, Migration, Task, Volume, Workload};
-use scheduler_core::command::CheckpointRequest;
-use scheduler_core::place::waiting::reason;
-use scheduler_core::plan::PlanStep;
-use scheduler_core::{BlockedTask, Op, Refusal, Reply, State, conditions};
+use dray_scheduler_core::command::CheckpointRequest;
+use dray_scheduler_core::place::waiting::reason;
+use dray_scheduler_core::plan::PlanStep;
+use dray_scheduler_core::{BlockedTask, Op, Refusal, Reply, State, conditions};
 
 pub(crate) fn result(result: &Result<Reply, Refusal>) -> Vec<String> {
     match result {

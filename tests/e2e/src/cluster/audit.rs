@@ -16,13 +16,13 @@ use std::time::Duration;
 /// Maximum time the cluster may take to clean up after a failure.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The last link that a node creates during network setup (see `container-network`).
+/// The last link that a node creates during network setup (see `dray-network`).
 const VXLAN_LINK: &str = " dray-vx: ";
 
 /// The WireGuard link, which appears when a test enables encryption after the baseline was taken.
 const WIREGUARD_LINK: &str = " dray-wg: ";
 
-/// Name prefix of an instance's veth link (see `container-network`).
+/// Name prefix of an instance's veth link (see `dray-network`).
 const INSTANCE_LINK_PREFIX: &str = ": dv";
 
 /// The number of network links on each node when it runs no tasks.

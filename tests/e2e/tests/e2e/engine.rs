@@ -3,10 +3,10 @@
 
 use crate::precopy::{LoadFixture, expect_phase};
 use anyhow::{Context, Result, ensure};
-use container_checkpoint::DirtyTracking;
 use dray_e2e::cluster::{ClusterSize, with_cluster};
 use dray_e2e::short_or_full;
 use dray_e2e::view::Migration;
+use dray_migration::DirtyTracking;
 
 /// The smallest cluster that suffices, because this test also runs on emulated machines.
 const SIZE: ClusterSize = ClusterSize { schedulers: 1, nodes: 3 };

@@ -2,9 +2,9 @@
 
 use crate::THREE_NODES;
 use anyhow::{Context, Result, ensure};
-use container_image::Digest;
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::{COUNTER_SCRIPT, shell};
+use dray_image::Digest;
 use std::io::Write;
 
 #[test]

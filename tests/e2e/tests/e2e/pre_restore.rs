@@ -5,12 +5,12 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use container_checkpoint::dirty::DirtyTracking;
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster, with_handover};
 use dray_e2e::manifest::redis;
 use dray_e2e::view::Migration;
 use dray_e2e::{migration_count, process, wait};
+use dray_migration::dirty::DirtyTracking;
 
 use crate::hidden_state::{TASK, resume, script_manifest, wait_for_step, with_manifest, with_script};
 use crate::migration::{RedisFixture, expect_phase};

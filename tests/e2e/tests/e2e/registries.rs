@@ -3,13 +3,13 @@
 
 use crate::{QUORUM, TWO_NODES};
 use anyhow::{Context, Result, ensure};
-use container_image::Platform;
 use dray_e2e::cluster::{Cluster, ClusterSize, built_binaries_dir, with_cluster, with_disks};
 use dray_e2e::link::BandwidthLimit;
 use dray_e2e::manifest::{COUNTER_SCRIPT, shell, without_min_ready};
 use dray_e2e::registry::proxy::{RegistryFault, RegistryProxy};
 use dray_e2e::registry::{Layer, PASSWORD, Registry, USER, in_netns, sh};
 use dray_e2e::wait;
+use dray_image::Platform;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Duration;
@@ -319,7 +319,7 @@ fn check_tool_interop(cluster: &Cluster, registry: &Registry, dir: &Path) -> Res
 }
 
 /// Checks signature verification. Debian has no cosign, so openssl signs in cosign's format. The tests of
-/// `container-registry` use real cosign signatures.
+/// `dray-registry` use real cosign signatures.
 fn check_signatures(cluster: &Cluster, registry: &Registry, image: &Value, dir: &Path) -> Result<()> {
     sh(dir, "for key in ours theirs; do openssl ecparam -genkey -name prime256v1 -out $key; done")?;
     sh(dir, "openssl ec -in ours -pubout -out ours.pub")?;

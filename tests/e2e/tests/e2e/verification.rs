@@ -3,10 +3,10 @@
 
 use crate::TWO_NODES;
 use anyhow::{Context, Result, ensure};
-use container_checkpoint::verify::Row;
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster, with_criu};
 use dray_e2e::{manifest, wait};
+use dray_migration::verify::Row;
 use std::fs;
 use std::time::Duration;
 

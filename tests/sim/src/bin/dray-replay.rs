@@ -7,8 +7,8 @@
 use anyhow::{Context, Result};
 use dray_model::balancer::BalancerMode;
 use dray_model::placement::CountedResources;
+use dray_scheduler_core::balance::{RebalanceTrigger, balance};
 use dray_sim::load::{ClusterModel, DayTrace, NumpyRng, Replay, index_of};
-use scheduler_core::balance::{RebalanceTrigger, balance};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::io::Read;

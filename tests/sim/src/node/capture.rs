@@ -4,7 +4,7 @@
 use super::{Node, SavedCheckpoint};
 use crate::fabric::Fabric;
 use crate::kernel::ContainerState;
-use agent_core::InstanceEvent;
+use dray_agent_core::InstanceEvent;
 use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
 use dray_model::checkpoint::{CheckpointFile, CheckpointStats};
 use dray_model::ids::InstanceId;

@@ -4,7 +4,7 @@
 use super::{Node, NodeTimer, PeerMessage, exited, number_of};
 use crate::fabric::Fabric;
 use crate::kernel::{ContainerState, PAGES};
-use agent_core::InstanceEvent;
+use dray_agent_core::InstanceEvent;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::{InstanceId, MigrationId};
 use dray_model::migration::Side;

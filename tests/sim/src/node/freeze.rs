@@ -12,7 +12,7 @@ use super::{Node, NodeTimer};
 use crate::fabric::Fabric;
 use crate::failpoints::Failpoint;
 use crate::kernel::ContainerState;
-use agent_core::InstanceEvent;
+use dray_agent_core::InstanceEvent;
 use dray_model::ids::InstanceId;
 
 /// Maximum number of freeze retries after a transient blocker.

@@ -2,7 +2,7 @@
 
 use super::{Node, NodeTimer, PeerMessage, number_of};
 use crate::fabric::Fabric;
-use agent_core::fence::PeerSilence;
+use dray_agent_core::fence::PeerSilence;
 use dray_model::ids::InstanceId;
 use std::collections::BTreeMap;
 

@@ -7,7 +7,7 @@ use super::{Node, NodeTimer, PeerMessage, VolumeContents};
 use crate::fabric::Fabric;
 use crate::failpoints::Failpoint;
 use crate::kernel::{Container, ContainerState, PAGES};
-use agent_core::{InstanceEvent, InstanceStage};
+use dray_agent_core::{InstanceEvent, InstanceStage};
 use dray_model::ids::InstanceId;
 use dray_model::migration::DirtyTracking;
 

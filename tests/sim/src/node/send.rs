@@ -1,5 +1,5 @@
 //! The source side of a simulated migration: pre-copy rounds of dirty pages, then the final transfer of the
-//! frozen task. `agent-core` decides when to freeze.
+//! frozen task. `dray-agent-core` decides when to freeze.
 
 use super::receive::FrozenTask;
 use super::work::{Job, JobKind, JobStep};
@@ -7,8 +7,8 @@ use super::{Node, NodeTimer, PeerMessage, number_of};
 use crate::fabric::{Fabric, Host, Packet};
 use crate::failpoints::Failpoint;
 use crate::kernel::{ContainerState, Memory};
-use agent_core::InstanceEvent;
-use agent_core::converge::{
+use dray_agent_core::InstanceEvent;
+use dray_agent_core::converge::{
     ASSUMED_FREEZE_OVERHEAD, PrecopyAction, PrecopyController, PrecopyPolicy, RoundMeasurement,
 };
 use dray_model::ids::{InstanceId, MigrationId};
@@ -165,7 +165,7 @@ impl OutgoingTransfer {
 }
 
 impl Node {
-    /// Scans for dirty pages and follows `agent-core`'s verdict: send, throttle, wait, freeze or cancel.
+    /// Scans for dirty pages and follows `dray-agent-core`'s verdict: send, throttle, wait, freeze or cancel.
     pub(super) fn scan(
         &mut self,
         id: &InstanceId,

@@ -3,13 +3,13 @@
 use super::{FromNode, Node, NodeTimer, next_assignment};
 use crate::fabric::{Fabric, Host, Packet};
 use crate::scheduler::ToNode;
-use agent_core::StatusReports;
-use agent_core::report::checkpoint_file_reports;
+use dray_agent_core::StatusReports;
+use dray_agent_core::report::checkpoint_file_reports;
 use dray_model::VolumeDir;
 use dray_model::assignment::Assignment;
 use dray_model::ids::CheckpointName;
 use dray_model::volume::StoredVolume;
-use scheduler_core::state::HeldNode;
+use dray_scheduler_core::state::HeldNode;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Interval at which the agent checks its session and sends due heartbeats.

@@ -6,7 +6,7 @@ use super::work::{Job, JobKind, JobStep};
 use super::{Node, NodeTimer, number_of};
 use crate::fabric::Fabric;
 use crate::failpoints::{Failpoint, FaultAction};
-use agent_core::InstanceEvent;
+use dray_agent_core::InstanceEvent;
 use dray_model::ids::InstanceId;
 use dray_model::migration::MigrationStats;
 

@@ -8,7 +8,7 @@ use crate::fabric::{ContainerStart, Fabric};
 use crate::failpoints::Failpoint;
 use crate::kernel::{Container, ContainerState};
 use crate::operations::DAEMON;
-use agent_core::{InstanceAction, InstanceEvent, InstanceStage};
+use dray_agent_core::{InstanceAction, InstanceEvent, InstanceStage};
 use dray_model::assignment::{CheckpointAssignment, MigrationAssignment, TaskAssignment};
 use dray_model::ids::InstanceId;
 

@@ -2,7 +2,7 @@
 
 use dray_model::object::{ObjectDefinition, ObjectSpec};
 use dray_model::spec::Labels;
-use scheduler_core::command::{ImportedImage, Op};
+use dray_scheduler_core::command::{ImportedImage, Op};
 use serde_json::{Value, json};
 
 use crate::node::name;

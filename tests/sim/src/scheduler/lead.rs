@@ -3,12 +3,12 @@
 use super::{Proposer, Reader, Scheduler};
 use crate::fabric::Fabric;
 use dray_model::usage::{NodeUsage, TaskUsage};
-use scheduler_core::assignment::CheckpointAssignments;
-use scheduler_core::balance::Balancer;
-use scheduler_core::liveness::LivenessTracker;
-use scheduler_core::load::Metrics;
-use scheduler_core::plan::PlannerConfig;
-use scheduler_core::{Command, Op, State, plan};
+use dray_scheduler_core::assignment::CheckpointAssignments;
+use dray_scheduler_core::balance::Balancer;
+use dray_scheduler_core::liveness::LivenessTracker;
+use dray_scheduler_core::load::Metrics;
+use dray_scheduler_core::plan::PlannerConfig;
+use dray_scheduler_core::{Command, Op, State, plan};
 
 /// State that a scheduler keeps only while it is the leader.
 #[derive(Debug)]

@@ -3,9 +3,9 @@
 use super::{Disk, Proposer, Scheduler};
 use crate::check::InvariantViolation;
 use crate::fabric::Fabric;
-use scheduler_core::membership::MembershipChange;
-use scheduler_core::replica::{Backup, SnapshotDraft, StartError};
-use scheduler_core::{ClusterVersion, Op, Replica};
+use dray_scheduler_core::membership::MembershipChange;
+use dray_scheduler_core::replica::{Backup, SnapshotDraft, StartError};
+use dray_scheduler_core::{ClusterVersion, Op, Replica};
 use std::net::{Ipv4Addr, SocketAddr};
 
 /// Returns the machine that runs the member with a Raft ID. Each reinstallation adds 3 to a machine's ID.

@@ -5,12 +5,12 @@ use crate::fabric::{Fabric, Host, Packet};
 use crate::node::{FromNode, name};
 use dray_model::assignment::Assignment;
 use dray_model::{LogMismatch, LogPosition, NodeName};
-use scheduler_core::apply::plan_record_held_node;
-use scheduler_core::assignment::{CheckpointAssignments, assignment_with};
-use scheduler_core::command::NodeReport;
-use scheduler_core::liveness::{Heartbeat, HeartbeatAction};
-use scheduler_core::replica::{AppliedProposal, LeadershipLost};
-use scheduler_core::{AffectedNodes, Command, Op, Replica, Reply, assignment, diff_to_send};
+use dray_scheduler_core::apply::plan_record_held_node;
+use dray_scheduler_core::assignment::{CheckpointAssignments, assignment_with};
+use dray_scheduler_core::command::NodeReport;
+use dray_scheduler_core::liveness::{Heartbeat, HeartbeatAction};
+use dray_scheduler_core::replica::{AppliedProposal, LeadershipLost};
+use dray_scheduler_core::{AffectedNodes, Command, Op, Replica, Reply, assignment, diff_to_send};
 
 /// With at most this many sessions, each change also verifies that the assignments of supposedly unaffected
 /// nodes are unchanged.

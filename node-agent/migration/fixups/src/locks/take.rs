@@ -1,7 +1,7 @@
 //! Acquires a file lock in another process by making it execute syscalls through ptrace.
 
 use super::{FileLock, LockAccess, LockKind};
-use checkpoint_process::inject::{InjectError, InjectionSession};
+use dray_process::inject::{InjectError, InjectionSession};
 
 /// Makes the tracee acquire `lock` through its descriptor `fd`. Fails instead of blocking if the lock is
 /// contended.

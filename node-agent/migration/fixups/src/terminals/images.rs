@@ -21,8 +21,8 @@ use prost::Message;
 use rustix::fs::makedev;
 
 use super::{Terminal, TerminalError};
-use checkpoint_criu::image::MAGIC_BYTES;
-use checkpoint_criu::wire::{join_body, split_body};
+use dray_criu::image::MAGIC_BYTES;
+use dray_criu::wire::{join_body, split_body};
 use dray_linux::error::OsContext;
 
 /// The CRIU image that lists all open files.

@@ -8,9 +8,9 @@ use procfs::process::Stat;
 use rustix::fs::{FileType, fstat, major, minor};
 use rustix::termios::tcgetwinsize;
 
-use checkpoint_process::name::Name;
-use checkpoint_process::sys::terminal::slave_device;
 use dray_linux::process::{duplicate_fd, pidfd};
+use dray_process::name::Name;
+use dray_process::sys::terminal::slave_device;
 
 /// Device major number of pseudoterminal slaves. The minor number is the index under `/dev/pts`.
 const SLAVE_MAJOR: u32 = 136;

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::inspect::{ProcessTerminals, TerminalDevice, TerminalFd};
 use super::syscalls::TerminalIoctl;
 use super::{Terminal, TerminalSession};
-use checkpoint_process::name::Name;
+use dray_process::name::Name;
 
 /// Maximum number of external terminals that CRIU can dump. Each open `/dev/tty` counts as one (see
 /// [`super::images`]).

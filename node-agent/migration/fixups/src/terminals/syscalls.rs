@@ -11,8 +11,8 @@ use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
 use super::inspect::{TerminalDevice, TerminalFd};
-use checkpoint_process::inject::{InjectError, InjectionSession};
-use checkpoint_process::sys::ptrace;
+use dray_process::inject::{InjectError, InjectionSession};
+use dray_process::sys::ptrace;
 
 /// Path of the pseudoterminal multiplexer, which creates a new terminal on every open.
 pub(super) const PTMX_PATH: &[u8] = b"/dev/pts/ptmx\0";

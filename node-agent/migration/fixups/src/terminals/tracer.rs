@@ -21,8 +21,8 @@ use rustix::fs::{OFlags, fcntl_setfl};
 
 use super::TerminalError::{Mismatch, Trace};
 use crate::syscall_entry::SyscallEntry;
-use checkpoint_process::inject::{InjectError, InjectionSession};
-use checkpoint_process::sys::ptrace::{self, Registers, ResumeMode};
+use dray_process::inject::{InjectError, InjectionSession};
+use dray_process::sys::ptrace::{self, Registers, ResumeMode};
 
 /// The highest pseudoterminal index (under `/dev/pts`) that CRIU can dump.
 const PTY_INDEX_MAX: u32 = 1000;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use rustix::net::{getsockname, sockopt::socket_acceptconn};
 
 use super::diag;
-use checkpoint_process::sys;
+use dray_process::sys;
 
 /// Longest `TCP_DEFER_ACCEPT` period that a migration waits out. The kernel rounds Apache's 30 seconds up to
 /// this value.

@@ -11,8 +11,8 @@ use std::{fmt, fs, io};
 use rustix::net::{RecvFlags, netlink::SOCK_DIAG, recv};
 use serde::{Deserialize, Serialize};
 
-use checkpoint_fixups::sockets::is_within_task;
-use checkpoint_process::netlink::{self, HEADER_BYTES};
+use dray_fixups::sockets::is_within_task;
+use dray_process::netlink::{self, HEADER_BYTES};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const REQUEST_DUMP: u16 = 0x301;

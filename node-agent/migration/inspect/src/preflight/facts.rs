@@ -16,9 +16,9 @@ use super::evaluate::QUEUED_SIGNALS_MAX;
 use super::report::{Blocker, Name};
 use super::target::kibibytes;
 pub(super) use budget::MemoryBudget;
-use checkpoint_fixups::locks;
 use descriptor::descriptors;
 pub(super) use descriptor::{Descriptor, SocketAccess, SocketFacts};
+use dray_fixups::locks;
 pub(super) use memory::{ChargedMemory, MemoryCgroup, MemoryUsage};
 
 mod budget;
@@ -293,7 +293,7 @@ pub(super) fn mounts(pid: i32) -> io::Result<Vec<Mount>> {
 /// Counts the multicast groups in a process's network namespace: about one line each (proc_pid_net(5)).
 pub(super) fn multicast_groups(pid: i32) -> u64 {
     let lines = |table| {
-        checkpoint_process::bounded::read_to_string(format!("/proc/{pid}/net/{table}"))
+        dray_process::bounded::read_to_string(format!("/proc/{pid}/net/{table}"))
             .map_or(0, |text| text.lines().count())
     };
     (lines("igmp") + lines("igmp6")) as u64

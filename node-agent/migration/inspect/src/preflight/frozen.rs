@@ -9,10 +9,10 @@ use procfs::process::Stat;
 
 use super::report::{Blocker, ProcessCondition};
 use super::{check_memory_limit, facts, zombies};
-use checkpoint_fixups::cgroups;
-use checkpoint_memory::dirty::process::sharing_address_space;
-use checkpoint_process::freezer::{Freezer, FreezerError};
+use dray_fixups::cgroups;
 use dray_linux::error::OsContext;
+use dray_memory::dirty::process::sharing_address_space;
+use dray_process::freezer::{Freezer, FreezerError};
 
 /// Returns the reason, if any, why CRIU must not dump a frozen container right now.
 ///

@@ -5,8 +5,8 @@ use std::{io, thread};
 
 use super::facts::{self, Descriptor, ProcessFacts};
 use super::report::{Blocker, ProcessCondition};
-use checkpoint_process::freezer::Freezer;
-use checkpoint_process::kernel::{AioRequests, KernelThread};
+use dray_process::freezer::Freezer;
+use dray_process::kernel::{AioRequests, KernelThread};
 
 /// How long a container stays frozen for its AIO requests.
 const AIO_TIMEOUT: Duration = Duration::from_secs(2);

@@ -14,8 +14,8 @@ use super::facts::{ChargedMemory, MemoryCgroup};
 use super::report::{Blocker, FORK_TIMEOUT};
 use super::target::kibibytes;
 use crate::proc::{Fields, ProcDir};
-use checkpoint_memory::dirty::process::sharing_address_space;
-use checkpoint_process::freezer::Freezer;
+use dray_memory::dirty::process::sharing_address_space;
+use dray_process::freezer::Freezer;
 
 /// The kernel's memory for a process, besides its page tables and threads.
 const PROCESS_KERNEL_BYTES: u64 = 32 << 10;

@@ -7,11 +7,11 @@ use std::{fs, io};
 
 use super::report::{Blocker, PreflightReport};
 use super::{PreflightError, diag};
-use checkpoint_process::bounded;
-use checkpoint_process::freezer::{Freezer, FreezerError};
-use checkpoint_process::maps::{MapsLine, map_files_path};
 use dray_linux::error::OsContext;
 use dray_linux::process::is_gone;
+use dray_process::bounded;
+use dray_process::freezer::{Freezer, FreezerError};
+use dray_process::maps::{MapsLine, map_files_path};
 
 impl PreflightReport {
     /// Merges one container's preflight report into the report for its whole task.
@@ -99,7 +99,7 @@ fn copied_by_criu(pid: i32) -> io::Result<impl Iterator<Item = ((u64, u64), Path
 #[cfg(test)]
 mod tests {
     use super::*;
-    use checkpoint_process::sys::mapped::MappedFile;
+    use dray_process::sys::mapped::MappedFile;
     use rustix::fs::{MemfdFlags, memfd_create};
     use std::os::fd::AsFd;
 

@@ -8,10 +8,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::{fs, io};
 
-use checkpoint_process::kernel::KernelStruct;
-use checkpoint_process::maps::map_files_path;
-use checkpoint_process::ranges::Span;
-use checkpoint_process::vmas::{self, Vma};
+use dray_process::kernel::KernelStruct;
+use dray_process::maps::map_files_path;
+use dray_process::ranges::Span;
+use dray_process::vmas::{self, Vma};
 
 use super::facts;
 use super::report::Blocker;

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use checkpoint_fixups::terminals::TerminalBlocker;
+use dray_fixups::terminals::TerminalBlocker;
 
 use super::deferred::DEFERRED_HANDSHAKE_TIMEOUT;
 use super::freeze_time::ObjectCounts;
-pub use checkpoint_process::name::Name;
+pub use dray_process::name::Name;
 
 mod condition;
 mod object;

@@ -5,9 +5,9 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use checkpoint_fixups::locks::{LockEntry, is_lucene_lock};
-use checkpoint_process::bounded;
+use dray_fixups::locks::{LockEntry, is_lucene_lock};
 use dray_linux::process::{descriptors, duplicate_fd, is_gone, pidfd};
+use dray_process::bounded;
 
 /// The start of an SQLite database, which is locked only during a transaction
 /// (<https://sqlite.org/fileformat.html>).

@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use checkpoint_fixups::locks::LockEntry;
-use checkpoint_process::bounded;
+use dray_fixups::locks::LockEntry;
 use dray_linux::process::{descriptors, is_gone};
+use dray_process::bounded;
 
 use super::{Blocker, PreflightError, PreflightReport, facts, scan_repeatedly};
 use crate::spec::DumpSpec;

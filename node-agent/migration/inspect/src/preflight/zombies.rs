@@ -24,7 +24,7 @@ pub(super) fn children_of(living: impl Iterator<Item = i32>) -> BTreeMap<i32, St
     stats.filter(|stat| stat.state == 'Z').map(|stat| (stat.pid, stat)).collect()
 }
 
-/// Finds a zombie that [`checkpoint_criu::zombies`] can't take out of its zombie leader's session, because it leads
+/// Finds a zombie that [`dray_criu::zombies`] can't take out of its zombie leader's session, because it leads
 /// the process group of a `living` process.
 pub(super) fn unrestorable(
     zombies: &BTreeMap<i32, Stat>,

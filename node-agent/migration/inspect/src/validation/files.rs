@@ -12,11 +12,9 @@ use super::paths::{FinalSymlink, MountTree};
 use super::processes::NET_RAW;
 use super::{ImageValidationError, RestoreSecurityContext, require};
 use crate::manifest::SHARED_PIDS_KEY;
-use checkpoint_criu::files::{
-    ENTRY_KIND, ENTRY_REGULAR, ID, KIND_REGULAR, REGULAR_IS_EXTERNAL, REGULAR_NAME,
-};
-use checkpoint_criu::memfds::INHERIT_KEY_PREFIX;
-use checkpoint_criu::wire::{MalformedMessage, RawMessage};
+use dray_criu::files::{ENTRY_KIND, ENTRY_REGULAR, ID, KIND_REGULAR, REGULAR_IS_EXTERNAL, REGULAR_NAME};
+use dray_criu::memfds::INHERIT_KEY_PREFIX;
+use dray_criu::wire::{MalformedMessage, RawMessage};
 
 const ENTRY_INET: u32 = 4;
 const ENTRY_INOTIFY: u32 = 13;

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
-use checkpoint_criu::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, RawMessage};
+use dray_criu::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, RawMessage};
 
 use super::images::failed;
 use super::schema::{self, Schema};

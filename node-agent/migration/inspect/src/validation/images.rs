@@ -1,6 +1,6 @@
 //! The CRIU image directory: the allowlist of its files, and reading and rewriting images.
 
-use checkpoint_criu::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, RawMessage};
+use dray_criu::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, RawMessage};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read};

@@ -12,7 +12,7 @@ use super::paths::{MountContent, MountEntry, MountTree};
 use super::{AddedRestriction, ImageValidationError, KernelMount, RestoreSecurityContext, require};
 use crate::manifest::mount_key;
 use crate::spec::RestoreSpec;
-use checkpoint_criu::wire::{MalformedMessage, RawMessage};
+use dray_criu::wire::{MalformedMessage, RawMessage};
 
 const KIND: u32 = 1;
 const ID: u32 = 2;

@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 use super::images::ImageDir;
 use super::processes::DumpedProcess;
 use super::{ImageValidationError, require};
-use checkpoint_criu::SharedNamespaces;
-use checkpoint_criu::wire::{MalformedMessage, RawMessage};
+use dray_criu::SharedNamespaces;
+use dray_criu::wire::{MalformedMessage, RawMessage};
 
 const INVENTORY_VERSION: u32 = 1;
 const INVENTORY_IDS: u32 = 3;

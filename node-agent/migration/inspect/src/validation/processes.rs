@@ -6,8 +6,8 @@ use std::ops::RangeInclusive;
 
 use super::images::ImageDir;
 use super::{ImageValidationError, RestoreSecurityContext, require};
-use checkpoint_criu::registers::{CORE_REGISTERS, FPU_XSAVE, REGISTERS_FPU};
-use checkpoint_criu::wire::RawMessage;
+use dray_criu::registers::{CORE_REGISTERS, FPU_XSAVE, REGISTERS_FPU};
+use dray_criu::wire::RawMessage;
 
 const TREE_PID: u32 = 1;
 const TREE_PARENT: u32 = 2;

@@ -11,7 +11,7 @@
 use super::images::ImageDir;
 use super::processes::DumpedProcess;
 use super::{AddedRestriction, ImageValidationError, require};
-use checkpoint_criu::wire::{MalformedMessage, RawMessage};
+use dray_criu::wire::{MalformedMessage, RawMessage};
 
 const FILTERS: u32 = 1;
 const FILTER_PROGRAM: u32 = 1;

@@ -13,9 +13,9 @@ use std::os::unix::fs::FileExt;
 use super::images::ImageDir;
 use super::processes::DumpedProcess;
 use super::{ImageValidationError, require};
-use checkpoint_criu::wire::MalformedMessage;
-use checkpoint_fixups::vdso::HandlerReturns;
-use checkpoint_process::ranges::PAGE_BYTES;
+use dray_criu::wire::MalformedMessage;
+use dray_fixups::vdso::HandlerReturns;
+use dray_process::ranges::PAGE_BYTES;
 
 // Field numbers and flags from CRIU's `mm.proto`, `vma.proto` and `pagemap.proto`.
 const MAPPINGS: u32 = 14;

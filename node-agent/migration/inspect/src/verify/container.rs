@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FileType, Stat};
 
 use super::snapshot::{FactSubject, Snapshot};
-use checkpoint_memory::dirty::processes;
-use checkpoint_process::freezer::Freezer;
-use checkpoint_process::threads::map_in_parallel;
 use dray_linux::process::{duplicate_fd, pidfd};
+use dray_memory::dirty::processes;
+use dray_process::freezer::Freezer;
+use dray_process::threads::map_in_parallel;
 
 /// Time limit for each phase of reading a frozen container's state from the kernel. The container controls
 /// how much there is to read and stays frozen throughout.

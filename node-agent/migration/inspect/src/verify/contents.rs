@@ -17,13 +17,13 @@ use serde::{Deserialize, Serialize};
 use super::VerifyError;
 use super::container::{Container, Process, Side};
 use crate::proc::ProcDir;
-use checkpoint_memory::dirty::maps::may_be_old_vdso;
-use checkpoint_memory::dirty::{PageBatch, PageReadError, read_pages};
-use checkpoint_process::bounded;
-use checkpoint_process::checksums::{Checksums, for_each_extent};
-use checkpoint_process::maps::{MapsLine, map_files_path};
-use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
-use checkpoint_process::sys::pagemap::{PRESENT_OR_SWAPPED_ENTRY, for_each_entry};
+use dray_memory::dirty::maps::may_be_old_vdso;
+use dray_memory::dirty::{PageBatch, PageReadError, read_pages};
+use dray_process::bounded;
+use dray_process::checksums::{Checksums, for_each_extent};
+use dray_process::maps::{MapsLine, map_files_path};
+use dray_process::ranges::{PAGE_BYTES, Ranges, Span};
+use dray_process::sys::pagemap::{PRESENT_OR_SWAPPED_ENTRY, for_each_entry};
 
 /// The checksums of one container's memory, deleted files and memfds.
 #[derive(Default, Serialize, Deserialize)]

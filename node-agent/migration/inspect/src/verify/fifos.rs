@@ -15,7 +15,7 @@ use super::container::Container;
 use super::inspect::FIRST_DESCRIPTOR;
 use super::inspect::objects::{INPUT_IS_OPEN, ProcessFd, events};
 use super::snapshot::{FactSubject, OBJECT, Snapshot};
-use checkpoint_process::inject::{InjectError, InjectionSession, inject_syscalls};
+use dray_process::inject::{InjectError, InjectionSession, inject_syscalls};
 
 /// Makes each process reopen its FIFOs that wrongly report a hangup, unless another descriptor refers to the
 /// same FIFO. Call this in CRIU's `post-restore` hook.

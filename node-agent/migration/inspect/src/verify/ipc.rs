@@ -7,8 +7,8 @@ use std::{fs, io};
 use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
 
 use super::snapshot::{Fact, Snapshot};
-use checkpoint_process::sys::process::control_segment;
 use dray_linux::process::pidfd;
+use dray_process::sys::process::control_segment;
 
 /// The non-permission bits of a System V shared memory segment's mode, each with the name under which it is
 /// recorded and the shmctl(2) command that sets it.

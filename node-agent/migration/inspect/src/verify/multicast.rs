@@ -13,7 +13,7 @@ use super::Row;
 use super::options::Socket;
 use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
 use crate::proc::ProcDir;
-use checkpoint_process::sys::socket;
+use dray_process::sys::socket;
 
 /// The size of `struct sockaddr_storage`.
 const ADDRESS_BYTES: usize = 128;

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use super::Row;
 use super::container::{Process, Side};
 use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
-use checkpoint_process::sys::socket;
 use dray_linux::process::{duplicate_fd, pidfd};
+use dray_process::sys::socket;
 
 /// A socket option's name, number and default value as `int`s. An option with an empty default is always
 /// recorded.

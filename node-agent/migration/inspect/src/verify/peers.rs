@@ -19,9 +19,9 @@ use super::container::Container;
 use super::inspect::sockets::BACKLOG;
 use super::options::Socket;
 use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
-use checkpoint_process::inject::{InjectionSession, inject_syscalls};
-use checkpoint_process::sys::socket;
 use dray_linux::bpf::{self, insn};
+use dray_process::inject::{InjectionSession, inject_syscalls};
+use dray_process::sys::socket;
 
 const PEER: &str = "the peer (process, user, group)";
 const LISTENER: &str = "the listener (user, group)";

@@ -28,9 +28,9 @@ use super::inspect::threads::{CPU_AFFINITY, IO_PRIORITY, TIMER_SLACK};
 use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
 use super::{Row, ipc, multicast, options, timers};
 use crate::proc::{Fields, ProcDir};
-use checkpoint_process::inject::inject_syscalls;
-use checkpoint_process::sys::sched;
 use dray_linux::process::on_own_thread;
+use dray_process::inject::inject_syscalls;
+use dray_process::sys::sched;
 
 /// The first error from reapplying state that CRIU lost, per category of state and per process, thread or
 /// descriptor.

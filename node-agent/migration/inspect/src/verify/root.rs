@@ -8,9 +8,9 @@ use super::container::Container;
 use super::inspect::namespaces::directory;
 use super::inspect::process::ROOT;
 use super::snapshot::{FactSubject, Snapshot};
-use checkpoint_process::inject::{InjectionSession, inject_syscalls};
-use checkpoint_process::ranges::PAGE_BYTES;
 use dray_linux::mount_view::is_chrooted;
+use dray_process::inject::{InjectionSession, inject_syscalls};
+use dray_process::ranges::PAGE_BYTES;
 
 /// Makes the init process call chroot(2) again. It must still have all capabilities, as in CRIU's `post-restore` hook.
 pub(super) fn restore(had: &Snapshot, container: &Container) -> io::Result<()> {

@@ -8,8 +8,8 @@ use std::{fs, io};
 use super::Row;
 use super::container::Container;
 use super::snapshot::{FactSubject, Snapshot};
-use checkpoint_process::inject::{InjectError, InjectionSession, inject_syscalls};
-use checkpoint_process::kernel::{KernelThread, SemaphoreAdjustment};
+use dray_process::inject::{InjectError, InjectionSession, inject_syscalls};
+use dray_process::kernel::{KernelThread, SemaphoreAdjustment};
 
 const ADJUSTMENT: &str = "set, semaphore and amount of a SEM_UNDO adjustment";
 

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::Row;
 use crate::proc::ProcDir;
 use crate::validation::AddedRestriction;
-use checkpoint_process::vmas::VM_FLAG_NAMES;
+use dray_process::vmas::VM_FLAG_NAMES;
 
 /// The names under which a thread's name and a file descriptor's symlink target are recorded.
 pub(super) const NAME: &str = "name";

@@ -20,12 +20,12 @@ use super::container::Container;
 use super::inspect::namespaces::directory;
 use super::snapshot::{Fact, FactSubject, Snapshot};
 use crate::proc::ProcDir;
-use checkpoint_criu::image::MAGIC_BYTES;
-use checkpoint_criu::wire::{self, MalformedMessage, RawMessage};
-use checkpoint_process::inject::{InjectionSession, inject_syscalls};
-use checkpoint_process::ranges::PAGE_BYTES;
-use checkpoint_process::sys::socket;
+use dray_criu::image::MAGIC_BYTES;
+use dray_criu::wire::{self, MalformedMessage, RawMessage};
 use dray_linux::process::{descriptors, duplicate_fd, pidfd};
+use dray_process::inject::{InjectionSession, inject_syscalls};
+use dray_process::ranges::PAGE_BYTES;
+use dray_process::sys::socket;
 
 const FILE: &str = "its file";
 
@@ -125,7 +125,7 @@ pub(super) fn restore_paths(had: &Snapshot, container: &Container) -> io::Result
             io::Error::other(format!(
                 "failed to rename socket {bound} to {:?}: {}",
                 fact.value,
-                checkpoint_process::error::chain(&error)
+                dray_process::error::chain(&error)
             ))
         })?;
     }

@@ -1,7 +1,7 @@
 //! The categories of process state that are compared before and after a migration.
 //!
 //! Their table in `docs/compatibility.md` is generated from this file:
-//! `UPDATE_DOCS=1 cargo test -p checkpoint-inspect table`.
+//! `UPDATE_DOCS=1 cargo test -p dray-inspect table`.
 
 use std::fmt;
 

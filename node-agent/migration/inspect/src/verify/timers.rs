@@ -14,7 +14,7 @@ use super::Row;
 use super::container::Side;
 use super::inspect::objects::events;
 use super::snapshot::{Fact, FactSubject, Snapshot};
-use checkpoint_process::sys::timer::{self, NEVER};
+use dray_process::sys::timer::{self, NEVER};
 
 const STATE: &str = "the timer";
 const REPEATING: &str = "repeating";

@@ -20,11 +20,11 @@ use super::container::{Container, Process};
 use super::inspect::namespaces::directory;
 use super::snapshot::{FactSubject, Snapshot};
 use crate::proc::ProcDir;
-use checkpoint_process::inject::{InjectError, InjectionSession, inject_syscalls};
-use checkpoint_process::kernel::KernelThread;
-use checkpoint_process::maps::{MapsLine, map_files_path};
-use checkpoint_process::sys::process::has_open;
 use dray_linux::process::{duplicate_fd, pidfd};
+use dray_process::inject::{InjectError, InjectionSession, inject_syscalls};
+use dray_process::kernel::KernelThread;
+use dray_process::maps::{MapsLine, map_files_path};
+use dray_process::sys::process::has_open;
 
 const LINKABLE: &str = "linking the O_TMPFILE";
 pub(super) const IN_FLIGHT: &str = "the number of descriptors in unread messages";

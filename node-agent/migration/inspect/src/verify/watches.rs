@@ -13,9 +13,9 @@ use super::inspect::namespaces::directory;
 use super::reapply::read_all_but;
 use super::snapshot::{FactSubject, Snapshot};
 use crate::proc::ProcDir;
-use checkpoint_fixups::watches;
-use checkpoint_process::sys::set_next_watch;
+use dray_fixups::watches;
 use dray_linux::process::{duplicate_fd, pidfd};
+use dray_process::sys::set_next_watch;
 
 const WATCH: &str = "number and inode of a watch";
 
@@ -75,7 +75,7 @@ impl Watch {
 
         Some(Self {
             number: field("wd:")?.cast_signed(),
-            device: checkpoint_process::kernel::stat_device(device),
+            device: dray_process::kernel::stat_device(device),
             inode,
             mask: field("mask:")?,
         })

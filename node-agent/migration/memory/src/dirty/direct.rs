@@ -19,9 +19,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use checkpoint_process::kernel::KernelThread;
-use checkpoint_process::ranges::Ranges;
 use dray_linux::process::descriptors;
+use dray_process::kernel::KernelThread;
+use dray_process::ranges::Ranges;
 
 use super::read::is_process_gone;
 
@@ -130,7 +130,7 @@ mod tests {
     use std::process::{Command, Stdio};
 
     use super::*;
-    use checkpoint_process::ranges::Span;
+    use dray_process::ranges::Span;
 
     fn page(number: u64) -> Ranges {
         Ranges::from_iter([Span { start: number << 12, end: (number + 1) << 12 }])

@@ -3,7 +3,7 @@
 use std::os::fd::AsFd;
 
 use super::{DirtyTracking, entries};
-use checkpoint_process::sys::protect;
+use dray_process::sys::protect;
 
 impl DirtyTracking {
     /// Returns the best dirty-page tracking mechanism that the kernel supports.

@@ -7,8 +7,8 @@ use std::io;
 use std::sync::OnceLock;
 
 use super::frames::UNKNOWN_PFN;
-use checkpoint_process::ranges::Span;
-use checkpoint_process::sys::pagemap;
+use dray_process::ranges::Span;
+use dray_process::sys::pagemap;
 
 const PRESENT: u64 = 1 << 63;
 const SWAPPED: u64 = 1 << 62;

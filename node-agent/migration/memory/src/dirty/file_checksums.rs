@@ -10,9 +10,9 @@ use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
 use super::page_checksums::{page_checksum, zero_page_checksum};
-use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
-use checkpoint_process::sys::mapped::MappedFile;
-use checkpoint_process::threads::map_in_parallel;
+use dray_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
+use dray_process::sys::mapped::MappedFile;
+use dray_process::threads::map_in_parallel;
 
 /// Number of pages to read and checksum at a time, chosen to fit in the CPU cache.
 const CHUNK_PAGES: usize = 64;

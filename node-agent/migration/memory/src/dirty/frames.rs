@@ -5,7 +5,7 @@
 //! cases the address has a different PFN. If the PFN is the same and the bit is clear, the page is unchanged:
 //! nobody else uses the frame meanwhile, and any write sets the bit.
 
-use checkpoint_process::ranges::{PAGE_BYTES, Span};
+use dray_process::ranges::{PAGE_BYTES, Span};
 
 /// Placeholder PFN for a page that is swapped out or whose PFN is hidden. It never counts as a match.
 pub(super) const UNKNOWN_PFN: u32 = 0;

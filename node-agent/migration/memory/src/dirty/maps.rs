@@ -4,8 +4,8 @@ use std::sync::OnceLock;
 
 use rustix::fs::{MemfdFlags, fstat, major, memfd_create, minor};
 
-use checkpoint_process::maps::MapsLine;
-use checkpoint_process::ranges::Span;
+use dray_process::maps::MapsLine;
+use dray_process::ranges::Span;
 
 /// Returns the private anonymous mappings in ascending order, except those that may be a previous kernel's
 /// vDSO.

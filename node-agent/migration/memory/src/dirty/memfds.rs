@@ -22,10 +22,10 @@ use super::page_checksums::{page_checksum, zero_page_checksum};
 use super::read::{PageBatch, PageReadError, PageReadOutcome, read_file_pages};
 use super::{MemfdScan, MountPoints, PRECOPIED_FILE_BYTES_MIN, ScanError};
 use crate::pages::{FIRST_MEMFD_NUMBER, MEMFDS_MAX, MemfdKind, MemfdOrigin};
-use checkpoint_process::bounded;
-use checkpoint_process::maps::{MapsLine, map_files_path};
-use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Ranges};
-use checkpoint_process::sys::mapped::MappedFile;
+use dray_process::bounded;
+use dray_process::maps::{MapsLine, map_files_path};
+use dray_process::ranges::{PAGE, PAGE_BYTES, Ranges};
+use dray_process::sys::mapped::MappedFile;
 
 /// A larger file is read without a mapping, so that sparse files can't use up the agent's address space.
 const MAPPED_PAGES_MAX: usize = (256 << 30) / PAGE;

@@ -110,7 +110,7 @@ mod tests {
     use std::fs::File;
     use std::os::fd::AsFd as _;
 
-    use checkpoint_process::sys::mapped::MappedFile;
+    use dray_process::sys::mapped::MappedFile;
     use rustix::fs::{MemfdFlags, memfd_create};
     use rustix::thread::{CpuSet, sched_getcpu, sched_setaffinity};
 

@@ -7,8 +7,8 @@ use dray_linux::checksum::ChecksumKey;
 use std::convert::Infallible;
 
 use super::read::{PageBatch, read_pages};
-use checkpoint_process::ranges::{PAGE, Ranges, Span};
-use checkpoint_process::threads::{THREADS_MAX, map_in_parallel};
+use dray_process::ranges::{PAGE, Ranges, Span};
+use dray_process::threads::{THREADS_MAX, map_in_parallel};
 
 /// Checksums of one process's pages as last sent to the migration's target node, keyed by address.
 #[derive(Debug, Default)]

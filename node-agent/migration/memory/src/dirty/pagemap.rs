@@ -7,8 +7,8 @@ use std::sync::OnceLock;
 
 use super::entries;
 use super::frames::{FrameCursor, PageFrames};
-use checkpoint_process::ranges::{Ranges, Span};
-use checkpoint_process::sys::pagemap::{
+use dray_process::ranges::{Ranges, Span};
+use dray_process::sys::pagemap::{
     PageRegion, PagemapScan, category, flag, supported_guard_category, supports_categories,
 };
 

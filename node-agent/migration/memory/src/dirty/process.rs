@@ -8,8 +8,8 @@ use std::io::{self, Read};
 use procfs::FromRead as _;
 use procfs::process::Stat;
 
-use checkpoint_process::kernel::KernelThread;
-use checkpoint_process::sys::process::compare_memory;
+use dray_process::kernel::KernelThread;
+use dray_process::sys::process::compare_memory;
 
 /// Identifies a process across PID reuse and `exec`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

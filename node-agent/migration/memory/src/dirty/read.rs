@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 use thiserror::Error;
 
 use super::file_checksums::read_padded;
-use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
+use dray_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
 
 /// Maximum number of bytes per read of another process's memory. They fit in the CPU's cache.
 const BATCH_BYTES: u64 = 256 << 10;

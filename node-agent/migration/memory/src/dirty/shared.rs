@@ -14,9 +14,9 @@ use super::page_checksums::{page_checksum, zero_page_checksum};
 use super::pagemap::has_guard_pages;
 use super::read::PageBatch;
 use super::{ProcessScan, ScanError};
-use checkpoint_process::bounded;
-use checkpoint_process::maps::map_files_path;
-use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
+use dray_process::bounded;
+use dray_process::maps::map_files_path;
+use dray_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
 
 /// The anonymous shared memory segments of one container.
 #[derive(Debug, Default)]

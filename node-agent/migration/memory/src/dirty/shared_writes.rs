@@ -18,13 +18,13 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::LazyLock;
 use std::time::Instant;
 
-use checkpoint_process::kernel::{KernelStruct, stat_device};
-use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
-use checkpoint_process::sys::mapped::MappedFile;
-use checkpoint_process::sys::pagemap::{PageRegion, PagemapScan, category, flag};
-use checkpoint_process::sys::protect;
-use checkpoint_process::threads::map_in_parallel;
-use checkpoint_process::vmas::{self, Vma};
+use dray_process::kernel::{KernelStruct, stat_device};
+use dray_process::ranges::{PAGE_BYTES, Ranges, Span};
+use dray_process::sys::mapped::MappedFile;
+use dray_process::sys::pagemap::{PageRegion, PagemapScan, category, flag};
+use dray_process::sys::protect;
+use dray_process::threads::map_in_parallel;
+use dray_process::vmas::{self, Vma};
 use procfs::process::Process;
 use procfs::{Current as _, Meminfo};
 use rustix::fs::{

@@ -14,9 +14,9 @@ use super::{
     DirtyPageTracker, DirtyTracking, MemoryScan, MountPoints, PageBatch, PageReadError, PageReadOutcome,
     ProcessScan, ScanError,
 };
-use checkpoint_process::freezer::Freezer;
-use checkpoint_process::ranges::Ranges;
-use checkpoint_process::threads::map_in_parallel;
+use dray_process::freezer::Freezer;
+use dray_process::ranges::Ranges;
+use dray_process::threads::map_in_parallel;
 
 impl DirtyPageTracker {
     /// Creates a dirty-page tracker for the processes in the cgroup of `freezer`.

@@ -10,10 +10,10 @@ use super::pagemap::{Pagemap, ScannedPages};
 use super::process::{ProcessIdentity, is_alone_in_memory};
 use super::read::PageBatch;
 use super::{DirtyTracking, entries, maps};
-use checkpoint_process::bounded;
-use checkpoint_process::inject::{ChildInjector, InjectError, with_threads_stopped};
-use checkpoint_process::ranges::{Ranges, Span};
-use checkpoint_process::sys::protect;
+use dray_process::bounded;
+use dray_process::inject::{ChildInjector, InjectError, with_threads_stopped};
+use dray_process::ranges::{Ranges, Span};
+use dray_process::sys::protect;
 
 /// Maximum number of attempts to write-protect pages while the process's mappings are changing.
 const PROTECT_ATTEMPTS: u32 = 8;
@@ -249,7 +249,7 @@ fn inject_userfaultfd(pid: i32) -> Result<OwnedFd, InjectError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use checkpoint_process::ranges::PAGE_BYTES;
+    use dray_process::ranges::PAGE_BYTES;
 
     #[test]
     fn records_file_page_in_middle_of_batch() {

@@ -5,8 +5,8 @@ use std::io;
 use std::os::fd::AsFd;
 use std::time::Instant;
 
-use checkpoint_process::ranges::{Ranges, Span};
-use checkpoint_process::sys::protect;
+use dray_process::ranges::{Ranges, Span};
+use dray_process::sys::protect;
 
 use super::DirtyTracking;
 use super::direct::{may_have_pinned_pages, wait_for_reads};

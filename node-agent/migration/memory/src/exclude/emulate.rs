@@ -3,8 +3,8 @@
 
 use std::io;
 
-use checkpoint_process::ranges::{PAGE_BYTES, Ranges, Span};
-use checkpoint_process::sys::pagemap::{PageRegion, PagemapScan, category};
+use dray_process::ranges::{PAGE_BYTES, Ranges, Span};
+use dray_process::sys::pagemap::{PageRegion, PagemapScan, category};
 
 /// Size of one page's entry in `/proc/PID/pagemap`.
 const ENTRY_BYTES: u64 = 8;

@@ -4,8 +4,8 @@ use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 
 use super::gate::Gate;
-use checkpoint_process::inject::{InjectError, InjectionSession, RESTORED_STOP_TIMEOUT};
-use checkpoint_process::sys::pagemap::PAGEMAP_SCAN;
+use dray_process::inject::{InjectError, InjectionSession, RESTORED_STOP_TIMEOUT};
+use dray_process::sys::pagemap::PAGEMAP_SCAN;
 
 /// `AUDIT_ARCH_X86_64`: the architecture that a seccomp filter sees for x86-64 syscalls.
 const ARCHITECTURE: u32 = 0xc000_003e;

@@ -1,6 +1,6 @@
 //! The seccomp supervisor thread that emulates CRIU's intercepted syscalls.
 
-use checkpoint_process::{bounded, vmas};
+use dray_process::{bounded, vmas};
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -18,12 +18,12 @@ use super::emulate::{is_dump_scan, read_excluding, scan_excluding};
 use super::gate::Gate;
 use super::{ExcludedMemory, filter};
 use crate::dirty::maps;
-use checkpoint_process::inject::{InjectError, InjectionSession};
-use checkpoint_process::ranges::{Ranges, Span};
-use checkpoint_process::sys::notify::{self, InterceptedSyscall, SyscallReply};
-use checkpoint_process::sys::pagemap::{PageRegion, PagemapScan};
-use checkpoint_process::threads::{THIS_THREAD, raise_priority};
 use dray_linux::process::{duplicate_fd, open_memory, pidfd};
+use dray_process::inject::{InjectError, InjectionSession};
+use dray_process::ranges::{Ranges, Span};
+use dray_process::sys::notify::{self, InterceptedSyscall, SyscallReply};
+use dray_process::sys::pagemap::{PageRegion, PagemapScan};
+use dray_process::threads::{THIS_THREAD, raise_priority};
 
 /// Maximum number of pagemap bytes read for CRIU in one syscall, which covers 32 GiB of memory.
 const PAGEMAP_READ_BYTES_MAX: u64 = 64 << 20;

@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 
 use crate::pages::{Extent, Extents, ProcessPages};
-use checkpoint_process::ranges::{Ranges, Span};
+use dray_process::ranges::{Ranges, Span};
 
 use super::supply::PageRequest;
 
@@ -152,7 +152,7 @@ fn slots_of(extent: Extent) -> Span {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use checkpoint_process::ranges::PAGE_BYTES;
+    use dray_process::ranges::PAGE_BYTES;
 
     fn span(start: u64, pages: u64) -> Span {
         Span { start: start * PAGE_BYTES, end: (start + pages) * PAGE_BYTES }

@@ -10,10 +10,10 @@ use thiserror::Error;
 
 use crate::dirty::maps::{private_anonymous, private_file_mappings, segments};
 use crate::pages::{Extents, ProcessPages, UnsealedStore};
-use checkpoint_process::bounded;
-use checkpoint_process::inject::{InjectError, InjectionSession, inject_syscalls};
-use checkpoint_process::ranges::{Ranges, Span};
-use checkpoint_process::sys::uffd::{self, Uffd};
+use dray_process::bounded;
+use dray_process::inject::{InjectError, InjectionSession, inject_syscalls};
+use dray_process::ranges::{Ranges, Span};
+use dray_process::sys::uffd::{self, Uffd};
 
 use super::present::Presence;
 use super::space::AddressSpace;

@@ -14,8 +14,8 @@ use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
 
 use crate::pages::{Extent, UnsealedStore};
-use checkpoint_process::ranges::Span;
-use checkpoint_process::sys::fork::adopt;
+use dray_process::ranges::Span;
+use dray_process::sys::fork::adopt;
 
 use super::absent::AbsentPages;
 use super::serve::ServeError;

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use crate::pages::{Extent, Extents};
-use checkpoint_process::ranges::Span;
+use dray_process::ranges::Span;
 
 /// Initial number of page ranges per copy-on-write chunk of [`MissingPages`]. A chunk is split when it
 /// exceeds twice this size. Tests use tiny chunks to exercise the chunk boundaries.

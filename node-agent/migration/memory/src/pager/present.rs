@@ -4,8 +4,8 @@
 use std::fs::File;
 use std::io;
 
-use checkpoint_process::ranges::{Ranges, Span};
-use checkpoint_process::sys::pagemap::{
+use dray_process::ranges::{Ranges, Span};
+use dray_process::sys::pagemap::{
     GUARD_ENTRY, PRESENT_OR_SWAPPED_ENTRY, PageRegion, PagemapScan, category, for_each_entry,
     supported_guard_category,
 };

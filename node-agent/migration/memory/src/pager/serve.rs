@@ -14,8 +14,8 @@ use rustix::io::Errno;
 use thiserror::Error;
 
 use crate::pages::{Extent, UnsealedStore};
-use checkpoint_process::ranges::Span;
-use checkpoint_process::sys::uffd::Uffd;
+use dray_process::ranges::Span;
+use dray_process::sys::uffd::Uffd;
 
 use super::fetch::Fetcher;
 use super::space::{AddressSpace, FAULT_WINDOW_BYTES, FaultAction};

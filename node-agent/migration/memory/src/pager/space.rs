@@ -15,7 +15,7 @@
 
 use super::missing::MissingPages;
 use crate::pages::{Extent, Extents};
-use checkpoint_process::ranges::{Ranges, Span};
+use dray_process::ranges::{Ranges, Span};
 
 /// Size of the aligned address window that is filled around a page fault, as far as its pages are missing and
 /// contiguous in the page store.
@@ -174,7 +174,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use checkpoint_process::ranges::PAGE_BYTES;
+    use dray_process::ranges::PAGE_BYTES;
 
     fn span(start: u64, pages: u64) -> Span {
         Span { start: start * PAGE_BYTES, end: (start + pages) * PAGE_BYTES }

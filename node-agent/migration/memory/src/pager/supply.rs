@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, sendmsg};
 
-use checkpoint_process::ranges::Span;
+use dray_process::ranges::Span;
 
 /// Maximum bytes of page data per message.
 pub const SUPPLY_BYTES_MAX: usize = 64 << 10;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use checkpoint_process::ranges::{PAGE_BYTES, Span};
+use dray_process::ranges::{PAGE_BYTES, Span};
 
 /// A run of pages that is contiguous both in the address space and in the page store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -17,9 +17,9 @@ use nix::unistd::Pid;
 use rustix::fs::{AtFlags, CWD, FallocateFlags, MemfdFlags, Mode, OFlags, fallocate, linkat, memfd_create};
 use serde::{Deserialize, Serialize};
 
-use checkpoint_process::ranges::{Ranges, Span};
-use checkpoint_process::sys::fork::fork_with;
-use checkpoint_process::sys::mapped::write_huge_pages;
+use dray_process::ranges::{Ranges, Span};
+use dray_process::sys::fork::fork_with;
+use dray_process::sys::mapped::write_huge_pages;
 
 /// A file without a name on the source. CRIU's images refer to it by its numbers there.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,7 +13,7 @@ use std::os::fd::OwnedFd;
 use rustix::fs::{MemfdFlags, memfd_create};
 use thiserror::Error;
 
-use checkpoint_process::ranges::{Ranges, Span};
+use dray_process::ranges::{Ranges, Span};
 
 use super::backing::Backing;
 use super::extents::{Extent, Extents};

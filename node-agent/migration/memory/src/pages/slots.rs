@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use checkpoint_process::ranges::PAGE_BYTES;
+use dray_process::ranges::PAGE_BYTES;
 
 /// A contiguous byte range in the page store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

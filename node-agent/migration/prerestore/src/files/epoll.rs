@@ -1,6 +1,6 @@
 //! epoll(7). An edge-triggered watch on a file that is ready reports it once more after the restore.
 
-use checkpoint_process::kernel::KernelStruct;
+use dray_process::kernel::KernelStruct;
 use serde::{Deserialize, Serialize};
 
 use super::read::RawFile;

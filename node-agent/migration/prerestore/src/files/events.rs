@@ -4,8 +4,8 @@ use std::io;
 use std::os::fd::AsFd;
 use std::time::{Duration, SystemTime};
 
-use checkpoint_process::kernel::{KernelStruct, read_kernel};
-use checkpoint_process::sys::timer;
+use dray_process::kernel::{KernelStruct, read_kernel};
+use dray_process::sys::timer;
 use serde::{Deserialize, Serialize};
 
 use super::read::RawFile;

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
-use checkpoint_process::kernel::{KernelStruct, read_kernel, stat_device};
+use dray_process::kernel::{KernelStruct, read_kernel, stat_device};
 use serde::{Deserialize, Serialize};
 
 use super::read::RawFile;

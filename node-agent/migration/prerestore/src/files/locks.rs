@@ -1,6 +1,6 @@
 //! File locks (fcntl(2), flock(2)).
 
-use checkpoint_fixups::locks::{FileLock, HeldLock, LockAccess, LockKind};
+use dray_fixups::locks::{FileLock, HeldLock, LockAccess, LockKind};
 use serde::{Deserialize, Serialize};
 
 use crate::Id;

@@ -3,8 +3,8 @@
 
 use std::sync::OnceLock;
 
-use checkpoint_inspect::verify::{Socket, SocketOption};
-use checkpoint_process::kernel::KernelStruct;
+use dray_inspect::verify::{Socket, SocketOption};
+use dray_process::kernel::KernelStruct;
 
 use super::socket::RawSocket;
 use crate::error::Result;

@@ -6,12 +6,12 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicUsize;
 
-use checkpoint_fixups::locks::held_locks;
-use checkpoint_fixups::loopback::LoopbackBlock;
-use checkpoint_process::kernel::{KernelStruct, read_kernel};
-use checkpoint_process::sys::process::{IoSignals, io_signals};
-use checkpoint_process::threads::map_in_parallel;
+use dray_fixups::locks::held_locks;
+use dray_fixups::loopback::LoopbackBlock;
 use dray_linux::process::{duplicate_fd, pidfd};
+use dray_process::kernel::{KernelStruct, read_kernel};
+use dray_process::sys::process::{IoSignals, io_signals};
+use dray_process::threads::map_in_parallel;
 
 use super::epoll::Epoll;
 use super::events::{EventFile, EventKind};

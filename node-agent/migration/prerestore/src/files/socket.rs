@@ -2,8 +2,8 @@
 
 use std::os::fd::{AsFd, OwnedFd};
 
-use checkpoint_inspect::verify::{Socket, SocketOption};
-use checkpoint_process::kernel::KernelStruct;
+use dray_inspect::verify::{Socket, SocketOption};
+use dray_process::kernel::KernelStruct;
 use libc::{AF_INET, AF_INET6, AF_UNIX, IPPROTO_TCP, IPPROTO_UDP, SOCK_DGRAM, SOCK_STREAM};
 use rustix::net::{RecvFlags, recv};
 use serde::{Deserialize, Serialize};

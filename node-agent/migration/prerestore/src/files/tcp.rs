@@ -6,9 +6,9 @@
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 
-use checkpoint_fixups::sockets::is_within_task;
-use checkpoint_process::kernel::KernelStruct;
-use checkpoint_process::sys::socket as options;
+use dray_fixups::sockets::is_within_task;
+use dray_process::kernel::KernelStruct;
+use dray_process::sys::socket as options;
 use libc::{
     IPPROTO_TCP, TCP_MAXSEG, TCP_QUEUE_SEQ, TCP_REPAIR, TCP_REPAIR_OPTIONS, TCP_REPAIR_QUEUE,
     TCP_REPAIR_WINDOW, TCP_TIMESTAMP,

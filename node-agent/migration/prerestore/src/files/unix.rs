@@ -10,9 +10,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use checkpoint_process::kernel::{KernelStruct, read_kernel};
-use checkpoint_process::sys::socket as sys;
 use dray_linux::mount_view::MountView;
+use dray_process::kernel::{KernelStruct, read_kernel};
+use dray_process::sys::socket as sys;
 use rustix::fs::{Mode, OFlags, ResolveFlags, fstat, openat2};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;

@@ -4,7 +4,7 @@
 //! The kernel doesn't join two mappings that both have pages, and mremap(2) fails across the seam. So
 //! each new mapping grows from a piece of just one old mapping.
 
-use checkpoint_process::ranges::{Ranges, Span};
+use dray_process::ranges::{Ranges, Span};
 
 use super::{Backing, Mapping, PROTECTION, WRITE};
 
@@ -126,7 +126,7 @@ fn shows_the_same(one: &Mapping, other: &Mapping) -> bool {
 mod tests {
     use std::collections::BTreeMap;
 
-    use checkpoint_process::ranges::{PAGE, PAGE_BYTES};
+    use dray_process::ranges::{PAGE, PAGE_BYTES};
     use proptest::prelude::*;
 
     use super::*;

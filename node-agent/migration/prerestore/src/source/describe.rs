@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use checkpoint_inspect::preflight::anonymous_bytes;
-use checkpoint_process::threads::map_in_parallel;
+use dray_inspect::preflight::anonymous_bytes;
+use dray_process::threads::map_in_parallel;
 
 use super::StoppedThreads;
 use super::follower::{ContainerScan, Follower};

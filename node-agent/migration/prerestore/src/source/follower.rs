@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
-use checkpoint_memory::dirty::WriteTracker;
-use checkpoint_process::threads::map_in_parallel;
+use dray_memory::dirty::WriteTracker;
+use dray_process::threads::map_in_parallel;
 use tracing::instrument;
 
 use super::private::{Mirror, Original};

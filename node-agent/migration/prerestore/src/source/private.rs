@@ -6,12 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use checkpoint_inspect::preflight::wait_for_aio;
-use checkpoint_memory::dirty::{
+use dray_inspect::preflight::wait_for_aio;
+use dray_memory::dirty::{
     DirtyTracking, Mapper, PageBatch, PageReadError, ScannedPages, WriteTracker, page_checksum, read_pages,
     zero_page_checksum,
 };
-use checkpoint_process::ranges::{Ranges, Span};
+use dray_process::ranges::{Ranges, Span};
 
 use super::Sink;
 use crate::container::Process;

@@ -9,13 +9,13 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use checkpoint_memory::dirty::{
+use dray_memory::dirty::{
     FileChecksums, FilePages, MmapLog, PageReadError, SharedWriteTracker, page_checksum, read_file_pages,
     zero_page_checksum,
 };
-use checkpoint_memory::pages::FIRST_MEMFD_NUMBER;
-use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
-use checkpoint_process::sys::mapped::MappedFile;
+use dray_memory::pages::FIRST_MEMFD_NUMBER;
+use dray_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
+use dray_process::sys::mapped::MappedFile;
 use tracing::instrument;
 
 use super::Sink;

@@ -9,12 +9,12 @@ use std::io::{self, ErrorKind};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use checkpoint_fixups::vdso::VdsoCode;
-use checkpoint_memory::dirty::process::sharing_address_space;
-use checkpoint_process::freezer::{FREEZE_TIMEOUT, Freezer};
-use checkpoint_process::kernel::KernelThread;
-use checkpoint_process::sys::ptrace::{self, ResumeMode, StopReason, TraceEvent};
+use dray_fixups::vdso::VdsoCode;
 use dray_linux::process::on_own_thread;
+use dray_memory::dirty::process::sharing_address_space;
+use dray_process::freezer::{FREEZE_TIMEOUT, Freezer};
+use dray_process::kernel::KernelThread;
+use dray_process::sys::ptrace::{self, ResumeMode, StopReason, TraceEvent};
 use nix::fcntl::Flock;
 
 use crate::error::{Result, Unsupported, require};

@@ -1,6 +1,6 @@
 //! Lays out system calls for the stub: first the data that they point to, then their table.
 
-use checkpoint_process::ranges::{PAGE_BYTES, Span};
+use dray_process::ranges::{PAGE_BYTES, Span};
 
 use crate::script::{Argument, Call, Nested};
 use crate::x86_64::{CALL_BYTES, STUB};

@@ -1,7 +1,7 @@
 //! Plans what a target would do, without a copy. This is the entry for fuzzers.
 
-use checkpoint_inspect::spec::RestoreSecurityContext;
-use checkpoint_process::ranges::Span;
+use dray_inspect::spec::RestoreSecurityContext;
+use dray_process::ranges::Span;
 
 use super::batch::Batch;
 use super::model::Model;

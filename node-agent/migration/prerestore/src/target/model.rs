@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use checkpoint_memory::pages::FIRST_MEMFD_NUMBER;
-use checkpoint_process::ranges::Span;
+use dray_memory::pages::FIRST_MEMFD_NUMBER;
+use dray_process::ranges::Span;
 
 use crate::error::{Error, Result, require};
 use crate::mappings::{self, AddressSpace};

@@ -6,11 +6,11 @@ use std::io::{self, IoSlice};
 use std::mem::take;
 use std::os::unix::fs::FileExt;
 
-use checkpoint_process::inject::{InjectError, InjectionSession};
-use checkpoint_process::ranges::{Ranges, Span};
-use checkpoint_process::sys::ptrace::{self, ResumeMode, StopReason, TraceEvent};
-use checkpoint_process::vmas;
 use dray_linux::process::{duplicate_fd, open_memory, pidfd};
+use dray_process::inject::{InjectError, InjectionSession};
+use dray_process::ranges::{Ranges, Span};
+use dray_process::sys::ptrace::{self, ResumeMode, StopReason, TraceEvent};
+use dray_process::vmas;
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::uio::{RemoteIoVec, process_vm_writev};
 use nix::unistd::Pid;

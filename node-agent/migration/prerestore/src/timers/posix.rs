@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use checkpoint_process::kernel::KernelStruct;
+use dray_process::kernel::KernelStruct;
 use rustix::time::ClockId;
 use serde::{Deserialize, Serialize};
 

@@ -3,8 +3,8 @@
 
 use std::os::fd::OwnedFd;
 
-use container_checkpoint::chain;
-use container_checkpoint::locks::HeldLock;
+use dray_migration::chain;
+use dray_migration::locks::HeldLock;
 
 use super::attach;
 use crate::init::InitProgram;

@@ -5,9 +5,9 @@ use crate::show;
 use dray_model::placement::{CountedResources, NodeAffinity, TopologySpread};
 use dray_model::usage::{NodeUsage, REPORT_INTERVAL_MS, TaskUsage};
 use dray_model::{CpuMillis, MemoryBytes, NodeName, TaskId, WorkloadSpec};
-use scheduler_core::Op;
-use scheduler_core::balance::{Balancer, RebalanceTrigger, balance, explain_node, explain_task};
-use scheduler_core::load::Metrics;
+use dray_scheduler_core::Op;
+use dray_scheduler_core::balance::{Balancer, RebalanceTrigger, balance, explain_node, explain_task};
+use dray_scheduler_core::load::Metrics;
 use std::collections::BTreeMap;
 
 /// Simulated task usage, and the leader's metrics and balancer state.

@@ -3,9 +3,11 @@
 use super::{Bench, ScriptArgs};
 use crate::show;
 use dray_model::maintenance::{MachineCommand, MaintenancePhase, MaintenanceSpec};
-use scheduler_core::Op;
-use scheduler_core::command::MaintenanceChange;
-use scheduler_core::maintenance::{AgentAnswer, MaintenanceAction, Observation, decide, order, question};
+use dray_scheduler_core::Op;
+use dray_scheduler_core::command::MaintenanceChange;
+use dray_scheduler_core::maintenance::{
+    AgentAnswer, MaintenanceAction, Observation, decide, order, question,
+};
 use std::time::Duration;
 
 impl Bench {
@@ -17,7 +19,10 @@ impl Bench {
     pub(super) fn maintenance(&mut self, args: &ScriptArgs<'_>) -> Vec<String> {
         if args.at(0) == "shutdown" {
             let node = self.state.node(&args.at(1).parse().unwrap()).unwrap();
-            return vec![format!("{:?}", scheduler_core::maintenance::shutdown_progress(&self.state, node))];
+            return vec![format!(
+                "{:?}",
+                dray_scheduler_core::maintenance::shutdown_progress(&self.state, node)
+            )];
         }
         let change = match (args.at(0), args.positional.get(1).copied()) {
             ("tick", answer) => self.tick(answer),

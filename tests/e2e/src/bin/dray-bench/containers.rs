@@ -3,7 +3,7 @@
 
 use crate::report::{BaselineSamples, BenchReport};
 use anyhow::{Context, Result, bail, ensure};
-use container_runtime::{
+use dray_runtime::{
     Bundle, CgroupRoot, Container, IdMap, InstanceId, LogLimits, Runtime, ShimEvent, SpecOverrides,
     build_spec,
 };
@@ -80,7 +80,7 @@ impl Bench {
             cgroup: self.cgroups.instance(&instance),
             link: None,
             secret_env: None,
-            role: container_runtime::ContainerRole::Standalone,
+            role: dray_runtime::ContainerRole::Standalone,
             logs: LogLimits::default(),
             journal: None,
             files: Vec::new(),
@@ -131,7 +131,7 @@ impl Drop for Bench {
     }
 }
 
-fn wait_for_exit(container: &Container, mut events: container_runtime::ContainerEvents) -> Result<()> {
+fn wait_for_exit(container: &Container, mut events: dray_runtime::ContainerEvents) -> Result<()> {
     let code = loop {
         match events.next_within(EXIT_TIMEOUT)? {
             Some(ShimEvent::Exited { exit }) => break exit.code,

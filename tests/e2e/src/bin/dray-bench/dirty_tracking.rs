@@ -3,9 +3,9 @@
 
 use crate::report::BenchReport;
 use anyhow::{Context, Result, ensure};
-use container_checkpoint::Freezer;
-use container_checkpoint::dirty::{DirtyPageTracker, DirtyTracking};
 use dray_e2e::cluster::built_binary;
+use dray_migration::Freezer;
+use dray_migration::dirty::{DirtyPageTracker, DirtyTracking};
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};

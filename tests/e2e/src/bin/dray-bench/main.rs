@@ -73,7 +73,7 @@ struct Arguments {
 
 fn main() -> ExitCode {
     // Shims are re-execs of this binary, and must stay single-threaded.
-    if let Some(code) = container_runtime::dispatch(std::env::args_os()) {
+    if let Some(code) = dray_runtime::dispatch(std::env::args_os()) {
         return code;
     }
     match run(&Arguments::parse()) {

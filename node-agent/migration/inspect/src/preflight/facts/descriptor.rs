@@ -14,9 +14,9 @@ use rustix::net::sockopt::{socket_domain, socket_protocol, socket_type};
 use super::{Device, MemoryBudget, Storage, deleted_bytes, device};
 use crate::directory::DirectoryPosition;
 use crate::preflight::deferred::DeferAcceptListener;
-use checkpoint_fixups::{locks, sockets, watches};
-use checkpoint_process::bounded;
-use checkpoint_process::sys;
+use dray_fixups::{locks, sockets, watches};
+use dray_process::bounded;
+use dray_process::sys;
 
 /// The fdinfo field that shows `EFD_SEMAPHORE`.
 const SEMAPHORE: &str = "eventfd-semaphore";

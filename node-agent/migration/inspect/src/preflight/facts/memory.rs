@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use std::{fs, io};
 
 use crate::preflight::target::{kibibytes, number};
-use checkpoint_process::bounded;
+use dray_process::bounded;
 
 /// The memory usage of one process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use crate::verify::container::{Container, Process};
 use crate::verify::directories::{END, POSITION};
 use crate::verify::snapshot::{FactSubject, OBJECT, Snapshot};
 use crate::verify::{Row, tmpfiles, watches};
-use checkpoint_fixups::locks::LockEntry;
+use dray_fixups::locks::LockEntry;
 
 /// The open(2) flags that remain meaningful after a file is opened.
 const PERSISTENT_FLAGS: i32 = libc::O_ACCMODE

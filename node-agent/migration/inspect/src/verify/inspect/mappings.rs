@@ -11,9 +11,9 @@ use crate::proc::ProcDir;
 use crate::verify::Row;
 use crate::verify::container::{Container, Process, Side};
 use crate::verify::snapshot::{FactSubject, Snapshot};
-use checkpoint_process::maps::MapsLine;
-use checkpoint_process::ranges::{PAGE_BYTES, Span};
-use checkpoint_process::vmas::{self, VM_FLAG_NAMES};
+use dray_process::maps::MapsLine;
+use dray_process::ranges::{PAGE_BYTES, Span};
+use dray_process::vmas::{self, VM_FLAG_NAMES};
 
 /// The `VmFlags` that an application sets through mmap(2), mlock(2) and madvise(2) and relies on. The others
 /// are kernel bookkeeping or belong to dirty page tracking.

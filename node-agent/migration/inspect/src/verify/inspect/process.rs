@@ -6,7 +6,7 @@ use crate::proc::{Fields, ProcDir};
 use crate::verify::Row;
 use crate::verify::container::{Container, Process};
 use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
-use checkpoint_process::sys::sched;
+use dray_process::sys::sched;
 
 pub(in crate::verify) const ROOT: &str = "the root directory";
 pub(in crate::verify) const COREDUMP_FILTER: &str = "coredump_filter";

@@ -14,9 +14,9 @@ use crate::verify::container::Side;
 use crate::verify::options::{self, Socket};
 use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
 use crate::verify::{Row, multicast, peers, socket_files};
-use checkpoint_fixups::sockets::is_within_task;
-use checkpoint_process::kernel::KernelThread;
-use checkpoint_process::sys::{socket, unacknowledged_bytes};
+use dray_fixups::sockets::is_within_task;
+use dray_process::kernel::KernelThread;
+use dray_process::sys::{socket, unacknowledged_bytes};
 
 const KIND: &str = "family, type and protocol";
 pub(in crate::verify) const BACKLOG: &str = "the backlog";

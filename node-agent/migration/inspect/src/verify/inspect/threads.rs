@@ -9,7 +9,7 @@ use crate::proc::{Fields, ProcDir};
 use crate::verify::Row;
 use crate::verify::container::{Container, IdMap, Process, Side};
 use crate::verify::snapshot::{FactSubject, NAME, Snapshot, join_values};
-use checkpoint_process::sys::sched;
+use dray_process::sys::sched;
 
 pub(in crate::verify) const CPU_AFFINITY: &str = "the CPU affinity";
 pub(in crate::verify) const IO_PRIORITY: &str = "the I/O priority";

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use rustix::io::Errno;
 
 use crate::pages::Extent;
-use checkpoint_process::ranges::{PAGE, PAGE_BYTES, Span};
-use checkpoint_process::sys::uffd::FillError;
+use dray_process::ranges::{PAGE, PAGE_BYTES, Span};
+use dray_process::sys::uffd::FillError;
 
 use super::{FaultServer, ServeError};
 

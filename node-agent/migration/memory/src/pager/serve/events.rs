@@ -7,8 +7,8 @@ use nix::sys::resource::{UsageWho, getrusage};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 
-use checkpoint_process::ranges::Span;
-use checkpoint_process::sys::uffd::UffdEvent;
+use dray_process::ranges::Span;
+use dray_process::sys::uffd::UffdEvent;
 
 use super::super::space::MappingChange;
 use super::{Client, FaultServer, PollTimeout, ServeError};

@@ -2,7 +2,7 @@
 
 use std::os::fd::OwnedFd;
 
-use checkpoint_process::kernel::{KernelStruct, read_kernel};
+use dray_process::kernel::{KernelStruct, read_kernel};
 use rustix::net::sockopt::socket_passcred;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
