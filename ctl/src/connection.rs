@@ -9,7 +9,7 @@ use dray_local::{DEFAULT_DIR, sockets};
 use dray_model::ids::is_label;
 use dray_model::installed::SCHEDULER_SOCKET;
 use dray_model::namespace;
-use dray_proto::tls::{self, Credentials};
+use dray_pki::tls::{self, Credentials};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -23,7 +23,7 @@ use std::process::ExitCode;
 
 /// Runs the command that the process's arguments name.
 pub fn run() -> ExitCode {
-    dray_proto::tls::install_crypto();
+    dray_pki::tls::install_crypto();
     clap_complete::CompleteEnv::with_factory(cli::complete::command)
         .var(cmd::completion::VARIABLE)
         .complete();

@@ -30,7 +30,7 @@ use dray_model::address::ID_RANGE;
 use dray_model::ids::InstanceId;
 use dray_model::node::NodeInfo;
 use dray_network::{NodeNetwork, NodeSpec, ensure_encryption, overlay_mtu};
-use dray_proto::tls::Credentials;
+use dray_pki::tls::Credentials;
 use dray_runtime::{CgroupRoot, CgroupVersion, Runtime};
 use limits::NodeLimits;
 use node_info::about;

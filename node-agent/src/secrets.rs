@@ -17,7 +17,7 @@ use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::secret::{OnChange, SecretRef};
 use dray_model::spec::Container;
-use dray_proto::connect::ExpectedPeer;
+use dray_pki::connect::ExpectedPeer;
 use dray_proto::internal::node_secret_service_client::NodeSecretServiceClient;
 use dray_proto::internal::{SecretContent, SecretSource};
 use parking_lot::Mutex;

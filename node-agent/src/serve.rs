@@ -33,6 +33,7 @@ use crate::{lifecycle, metrics};
 use anyhow::{Context as _, Result};
 use dray_model::NodeName;
 use dray_model::ids::InstanceId;
+use dray_pki::tls::Peer as Caller;
 use dray_proto::convert::from_json;
 use dray_proto::internal::node_container_service_server::NodeContainerServiceServer;
 use dray_proto::internal::node_image_service_server::NodeImageServiceServer;
@@ -46,7 +47,6 @@ use dray_proto::internal::{
     ReplicateVolumeResponse, RunCommandRequest, RunCommandResponse, StoreVolumeRequest, StoreVolumeResponse,
     StoredCheckpoint, StoredImages, YieldFloatingIpRequest, YieldFloatingIpResponse,
 };
-use dray_proto::tls::Peer as Caller;
 use dray_proto::v1::{
     Chunk, ExecRequest, ExecResponse, ForwardRequest, ForwardResponse, ImportCheckpointRequest,
     ImportImageRequest, ListConnectionsResponse, LogsRequest, LogsResponse, TaskConnections,

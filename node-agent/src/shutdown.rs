@@ -4,10 +4,10 @@
 use crate::machine::Config;
 use crate::node::StateStore;
 use anyhow::{Result, anyhow, bail};
-use dray_proto::connect::ExpectedPeer;
+use dray_pki::connect::ExpectedPeer;
+use dray_pki::tls::Credentials;
 use dray_proto::internal::shutdown_service_client::ShutdownServiceClient;
 use dray_proto::internal::{DrainSelfRequest, DrainSelfResponse};
-use dray_proto::tls::Credentials;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};

@@ -1,30 +1,16 @@
-//! Dray's gRPC API and transport security.
+//! Dray's gRPC API.
 //!
 //! - [`v1`] is the public API, and [`internal`] is what only daemons say to each other. Both are generated.
 //! - [`convert`] converts between wire and model types, except for manifests, which `dray-api` converts.
 //! - [`time`] converts timestamps and durations.
-//! - [`tls`] identifies the peer of a connection.
-//! - [`connect`] opens connections and verifies the server's identity.
-//! - [`accept`] accepts incoming connections.
-//! - [`discovery`] finds the leader.
-//! - [`authority`] has the cluster key, and issues the certificates.
-//! - [`join`] encodes join tokens.
 //! - [`status`] has the reasons and details of errors.
 
 #![forbid(unsafe_code)]
 
-pub mod accept;
-pub mod authority;
-pub mod backup;
 mod codec;
-pub mod connect;
 pub mod convert;
-pub mod discovery;
-pub mod join;
-pub mod relay;
 pub mod status;
 pub mod time;
-pub mod tls;
 pub mod version;
 
 pub use generated::internal::v1 as internal;

@@ -2,10 +2,10 @@
 //! own, because an unread stream holds a part of its connection's HTTP/2 window.
 
 use dray_model::ids::NodeName;
-use dray_proto::connect::ExpectedPeer;
+use dray_pki::connect::ExpectedPeer;
+use dray_pki::tls::{Credentials, Peer};
 use dray_proto::internal::node_image_service_client::NodeImageServiceClient;
 use dray_proto::internal::peer_service_client::PeerServiceClient;
-use dray_proto::tls::{Credentials, Peer};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

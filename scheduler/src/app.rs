@@ -22,7 +22,7 @@ use crate::transfers::{self, ProgressTracker};
 use crate::vault::Vault;
 use crate::{health, membership, notifier, state_backup, trust, upgrade};
 use anyhow::{Context, Result, anyhow};
-use dray_proto::tls::Credentials;
+use dray_pki::tls::Credentials;
 use dray_scheduler_core::{Replica, replica};
 use std::time::Duration;
 use tokio::runtime::Handle;

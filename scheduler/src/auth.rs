@@ -14,8 +14,8 @@
 pub mod user;
 
 use dray_model::NodeName;
+use dray_pki::tls::Peer;
 use dray_proto::status::Reason;
-use dray_proto::tls::Peer;
 use tonic::{Request, Status};
 
 /// An interceptor that admits only nodes.

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, anyhow};
 use dray_model::{ClusterCidr, CpuBaseline, NodeName, installed};
-use dray_proto::authority::CERTIFICATE_LIFETIME;
+use dray_pki::authority::CERTIFICATE_LIFETIME;
 use dray_scheduler_core::ClusterVersion;
 use dray_scheduler_core::trust::CERTIFICATE_LIFETIME_MAX_MS;
 use dray_scheduler_core::{liveness, plan};

@@ -36,7 +36,7 @@ const REMOVED_EXIT_CODE: u8 = 3;
 fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
     dray_telemetry::install("info,raft=warn");
-    dray_proto::tls::install_crypto();
+    dray_pki::tls::install_crypto();
     // A core dump would contain the key that encrypts all secrets.
     set_dumpable_behavior(DumpableBehavior::NotDumpable).context("failed to disable core dumps")?;
     let config = Config::load(&args.config)?;

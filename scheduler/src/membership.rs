@@ -4,10 +4,10 @@
 use crate::cluster::Cluster;
 use crate::raft::log::quarantine;
 use anyhow::{Result, bail};
-use dray_proto::connect::ExpectedPeer;
+use dray_pki::connect::ExpectedPeer;
+use dray_pki::tls::Peer;
 use dray_proto::internal::VoterStatus;
 use dray_proto::status::Reason;
-use dray_proto::tls::Peer;
 use dray_scheduler_core::Op;
 use dray_scheduler_core::membership::MembershipChange;
 use futures::future::join_all;

@@ -10,7 +10,7 @@ use axum::Router;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::routing::{MethodRouter, get};
-use dray_proto::tls::Credentials;
+use dray_pki::tls::Credentials;
 use dray_scheduler_core::State;
 use dray_telemetry::Scrape;
 use std::sync::Arc;

@@ -22,9 +22,9 @@ use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
 use dray_model::node::NodeInfo;
 use dray_model::volume::StoredVolume;
 use dray_model::{NodeName, VolumeDir};
+use dray_pki::tls::Certificate;
 use dray_proto::convert::ValidationError;
 use dray_proto::internal as wire;
-use dray_proto::tls::Certificate;
 use dray_scheduler_core::apply::plan_record_volumes;
 use dray_scheduler_core::state::HeldNode;
 use dray_scheduler_core::{ClusterVersion, Command, Op, Reply, State};
@@ -200,7 +200,7 @@ impl session_service_server::SessionService for SessionService {
         let stream = TcpStream::connect(leader).await?;
 
         let (outgoing, responses) = mpsc::channel(1);
-        let relay = tokio::spawn(dray_proto::relay::copy(stream, request.into_inner(), outgoing));
+        let relay = tokio::spawn(dray_discovery::relay::copy(stream, request.into_inner(), outgoing));
         tracing::info!(%node, "relaying a connection to the leader");
         self.relays.lock().insert(node, AbortOnDropHandle::new(relay));
 

@@ -5,7 +5,7 @@ use crate::config::StateBackup;
 use anyhow::{Context as _, Result};
 use dray_linux::clock::unix_ms;
 use dray_linux::file::replace_file_durably;
-use dray_proto::backup::Summary;
+use dray_pki::backup::Summary;
 use dray_scheduler_core::State;
 use dray_scheduler_core::codec::RELEASE;
 use dray_scheduler_core::replica::Backup;

@@ -10,7 +10,7 @@ use anyhow::{Context as _, anyhow};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use dray_model::secret::{SealedValue, SealedValues, Secret, SecretEntries, SecretId, fits_variable};
-use dray_proto::authority::ClusterKey;
+use dray_pki::authority::ClusterKey;
 use dray_proto::status::Reason;
 use dray_scheduler_core::State;
 use dray_scheduler_core::trust::TrustChange;

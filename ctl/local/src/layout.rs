@@ -1,7 +1,7 @@
 //! The names, addresses and directories of a local cluster. All are derived from the cluster's directory and
 //! its scheduler and node counts, so `down` can find whatever a crashed `up` left behind.
 
-use dray_proto::authority::CLUSTER_KEY_FILE;
+use dray_pki::authority::CLUSTER_KEY_FILE;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::{Path, PathBuf};

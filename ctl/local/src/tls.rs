@@ -3,8 +3,8 @@
 use super::layout::{Layout, Member, Role};
 use anyhow::Result;
 use dray_model::object::user::FIRST_ADMIN;
-use dray_proto::authority::{CertificateSubject, ClusterKey};
-use dray_proto::tls::{CertificateFiles, Credentials, Peer};
+use dray_pki::authority::{CertificateSubject, ClusterKey};
+use dray_pki::tls::{CertificateFiles, Credentials, Peer};
 use std::time::Duration;
 
 /// The lifetime of the first certificates. The leader replaces the nodes' with shorter ones.

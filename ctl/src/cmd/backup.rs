@@ -10,7 +10,7 @@ use crate::stream::{download, upload};
 use anyhow::Context as _;
 use clap::Subcommand;
 use dray_client::{Client, RetryPolicy};
-use dray_proto::authority::ClusterKey;
+use dray_pki::authority::ClusterKey;
 use dray_proto::time::WireTime as _;
 use dray_proto::v1::cluster_service_client::ClusterServiceClient;
 use dray_proto::v1::restore_cluster_request::Message;

@@ -7,7 +7,7 @@ use crate::machine::{InstallFlags, Machine};
 use crate::output::Printer;
 use crate::output::progress::step;
 use anyhow::Context as _;
-use dray_proto::join::JoinToken;
+use dray_pki::join::JoinToken;
 use std::io::{IsTerminal as _, stdin};
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -5,9 +5,9 @@
 
 use crate::channel::Channel;
 use crate::error::{CallError, is_vague};
-use dray_proto::connect::{ChannelError, ExpectedPeer};
+use dray_pki::connect::{ChannelError, ExpectedPeer};
+use dray_pki::tls::Credentials;
 use dray_proto::status::{Reason, cause, leader_hint, root_cause};
-use dray_proto::tls::Credentials;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -66,7 +66,7 @@ impl Client {
     /// # Errors
     /// Fails if there is no address, or an address or a certificate is malformed.
     pub fn with_servers(servers: &[String], credentials: &Credentials) -> Result<Client, SetupError> {
-        dray_proto::tls::install_crypto();
+        dray_pki::tls::install_crypto();
         Client::new(servers.iter().map(|server| tcp(credentials, server)).collect::<Result<_, _>>()?)
     }
 

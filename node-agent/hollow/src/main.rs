@@ -12,8 +12,8 @@ mod report;
 
 use anyhow::{Context, Result};
 use clap::Parser;
-use dray_proto::authority::{CERTIFICATE_LIFETIME, CertificateSubject, ClusterKey};
-use dray_proto::tls::Peer;
+use dray_pki::authority::{CERTIFICATE_LIFETIME, CertificateSubject, ClusterKey};
+use dray_pki::tls::Peer;
 use serde::Deserialize;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -53,7 +53,7 @@ const MAX_CONCURRENT_SEARCHES: usize = 64;
 fn main() -> Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
     let config = load(&Options::parse().config)?;
-    dray_proto::tls::install_crypto();
+    dray_pki::tls::install_crypto();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()

@@ -2,9 +2,9 @@
 
 use crate::report::Reported;
 use anyhow::{Result, bail};
+use dray_discovery::{LeaderDiscovery, LeaderSession};
 use dray_model::assignment::{Assignment, AssignmentDiff};
-use dray_proto::discovery::{LeaderDiscovery, LeaderSession};
-use dray_proto::tls::Credentials;
+use dray_pki::tls::Credentials;
 use dray_proto::{internal as wire, v1};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;

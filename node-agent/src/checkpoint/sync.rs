@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
 use dray_model::checkpoint::{CHAIN_MAX, CheckpointFile};
 use dray_model::ids::CheckpointName;
-use dray_proto::connect::ExpectedPeer;
+use dray_pki::connect::ExpectedPeer;
 use dray_proto::internal::FetchCheckpointRequest;
 use dray_proto::internal::peer_service_client::PeerServiceClient;
 use std::collections::BTreeMap;

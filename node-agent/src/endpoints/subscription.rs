@@ -9,7 +9,7 @@ use crate::machine::Machine;
 use anyhow::{Context as _, Result, anyhow};
 use dray_model::LogPosition;
 use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
-use dray_proto::connect::ExpectedPeer;
+use dray_pki::connect::ExpectedPeer;
 use dray_proto::internal::endpoint_service_client::EndpointServiceClient;
 use dray_proto::internal::{EndpointSubscriptionRequest, EndpointUpdateResponse};
 use std::net::SocketAddr;

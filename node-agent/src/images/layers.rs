@@ -9,7 +9,7 @@ use crate::rpc::remote_error;
 use anyhow::{Result, anyhow, ensure};
 use bytes::Bytes;
 use dray_image::{Blob, Digest, Image, ImageDocuments, ImageIngest, ImageReference, IngestError, Layer};
-use dray_proto::connect::ExpectedPeer;
+use dray_pki::connect::ExpectedPeer;
 use dray_proto::internal::DigestRequest;
 use dray_proto::internal::node_image_service_client::NodeImageServiceClient;
 use dray_registry::Repository;

@@ -13,13 +13,13 @@ use crate::usage;
 use anyhow::{Context as _, Result, bail};
 use dray_agent_core::StatusReports;
 use dray_agent_core::report::checkpoint_file_reports;
+use dray_discovery::{DiscoveryError, LeaderDiscovery, LeaderSession};
 use dray_linux::clock::{boot_ms, unix_ms};
 use dray_model::assignment::{Assignment, AssignmentDiff, ImageReport, ReplicaReport, ReplicationOutcome};
 use dray_model::ids::{CheckpointName, MigrationId};
 use dray_model::node_probe::{NodeProbe, ProbeFailures};
 use dray_model::{LogPosition, VolumeDir};
 use dray_proto::convert::{histories_from_wire, report_with_histories};
-use dray_proto::discovery::{DiscoveryError, LeaderDiscovery, LeaderSession};
 use dray_proto::internal::agent_message::Message as ToScheduler;
 use dray_proto::internal::scheduler_message::Message as FromScheduler;
 use dray_proto::internal::{

@@ -6,7 +6,7 @@ use dray_migration::verify::VerifyMode;
 use dray_model::address::ID_RANGE;
 use dray_model::spec::Labels;
 use dray_model::{CpuMillis, MemoryBytes, NodeName, installed};
-use dray_proto::tls::CertificateFiles;
+use dray_pki::tls::CertificateFiles;
 use serde::Deserialize;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};

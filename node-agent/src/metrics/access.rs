@@ -4,11 +4,11 @@
 use super::Refusal;
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
-use dray_proto::connect::ExpectedPeer;
+use dray_pki::connect::ExpectedPeer;
+use dray_pki::tls::{Peer, PeerCertificate, PeerError};
 use dray_proto::internal::UserCredential;
 use dray_proto::internal::access_service_client::AccessServiceClient;
 use dray_proto::internal::user_credential::Credential;
-use dray_proto::tls::{Peer, PeerCertificate, PeerError};
 use hyper::header::AUTHORIZATION;
 use hyper::{HeaderMap, StatusCode};
 use parking_lot::Mutex;

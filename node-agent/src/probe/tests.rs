@@ -71,7 +71,7 @@ async fn probe_headers_override_defaults() {
 
 #[tokio::test]
 async fn https_accepts_any_certificate() {
-    dray_proto::tls::install_crypto();
+    dray_pki::tls::install_crypto();
     let made = rcgen::generate_simple_self_signed(["elsewhere.example".to_owned()]).unwrap();
     let key = rustls::pki_types::PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
     let config = rustls::ServerConfig::builder().with_no_client_auth();

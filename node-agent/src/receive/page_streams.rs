@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail};
 use dray_model::NodeName;
 use dray_model::ids::MigrationId;
-use dray_proto::tls::{Connection, Peer};
+use dray_pki::tls::{Connection, Peer};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::timeout;

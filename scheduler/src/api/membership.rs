@@ -5,7 +5,7 @@ use super::{Api, WriteOptions};
 use crate::cluster::upgrade_blocker;
 use crate::membership::{is_removal, timing_difference};
 use crate::raft::error::ReadError;
-use dray_proto::connect::ExpectedPeer;
+use dray_pki::connect::ExpectedPeer;
 use dray_proto::internal::raft_service_client::RaftServiceClient;
 use dray_proto::internal::{InitializeRequest, VoterStatus};
 use dray_proto::status::{Reason, cause};

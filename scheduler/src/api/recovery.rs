@@ -10,7 +10,7 @@ use crate::state_backup;
 use bytes::Bytes;
 use dray_model::Node;
 use dray_model::{ClusterId, LogMismatch};
-use dray_proto::connect::ExpectedPeer;
+use dray_pki::connect::ExpectedPeer;
 use dray_proto::internal::VoterStatus;
 use dray_proto::status::Reason;
 use dray_proto::time::from_ms;

@@ -6,7 +6,7 @@ use crate::auth::user::Credential;
 use crate::cluster::RpcResult;
 use dray_model::NodeName;
 use dray_model::validate::label_violations;
-use dray_proto::join;
+use dray_pki::join;
 use dray_proto::status::Reason;
 use dray_proto::time::{WireTime, from_ms};
 use dray_proto::v1 as wire;

@@ -3,8 +3,8 @@
 //! The Raft log has every member's address, but changing it takes a quorum, and a lagging scheduler doesn't know the
 //! newest members. So schedulers also announce their addresses to each other, and an announcement takes precedence.
 
-use dray_proto::connect::{ChannelError, ExpectedPeer};
-use dray_proto::tls::{Credentials, Peer};
+use dray_pki::connect::{ChannelError, ExpectedPeer};
+use dray_pki::tls::{Credentials, Peer};
 use dray_scheduler_core::membership::Members;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

@@ -3,7 +3,7 @@
 use super::drain;
 use axum::Router;
 use axum::http::{HeaderValue, Version, header};
-use dray_proto::tls::{Peer, PeerCertificate};
+use dray_pki::tls::{Peer, PeerCertificate};
 use futures::TryFutureExt;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
@@ -219,7 +219,7 @@ mod tests {
             connections.serve(
                 server,
                 router.clone(),
-                Origin::tls(([127, 0, 0, 1], 1).into(), Err(dray_proto::tls::PeerError::NoCertificate)),
+                Origin::tls(([127, 0, 0, 1], 1).into(), Err(dray_pki::tls::PeerError::NoCertificate)),
             );
             client
         };
@@ -235,7 +235,7 @@ mod tests {
     #[tokio::test]
     async fn busy_anonymous_client_is_told_to_reconnect_before_it_is_cut_off() {
         let (mut client, server) = tokio::io::duplex(4096);
-        let origin = Origin::tls(([127, 0, 0, 1], 1).into(), Err(dray_proto::tls::PeerError::NoCertificate));
+        let origin = Origin::tls(([127, 0, 0, 1], 1).into(), Err(dray_pki::tls::PeerError::NoCertificate));
         Connections::new(CancellationToken::new()).serve(
             server,
             Router::new().fallback(async || "ok"),
@@ -256,7 +256,7 @@ mod tests {
     #[tokio::test]
     async fn busy_anonymous_http2_connection_is_shut_down_gracefully() {
         let (client, server) = tokio::io::duplex(4096);
-        let origin = Origin::tls(([127, 0, 0, 1], 1).into(), Err(dray_proto::tls::PeerError::NoCertificate));
+        let origin = Origin::tls(([127, 0, 0, 1], 1).into(), Err(dray_pki::tls::PeerError::NoCertificate));
         tokio::spawn(run(
             server,
             Router::new().fallback(async || ()),

@@ -3,10 +3,10 @@
 use crate::lab::{TEST_TIMEOUT, TestCluster, list, until, workload, workload_names};
 use dray_api::Object;
 use dray_client::{Channel, Kind, Selection};
-use dray_proto::authority::{CERTIFICATE_LIFETIME, CertificateSubject};
-use dray_proto::connect::ExpectedPeer;
+use dray_pki::authority::{CERTIFICATE_LIFETIME, CertificateSubject};
+use dray_pki::connect::ExpectedPeer;
+use dray_pki::tls::{Credentials, Peer};
 use dray_proto::status::Reason;
-use dray_proto::tls::{Credentials, Peer};
 use dray_proto::{internal, v1 as wire};
 use internal::raft_service_client::RaftServiceClient;
 use std::os::unix::fs::PermissionsExt;

@@ -3,7 +3,7 @@
 use crate::agent::{FakeAgent, hello};
 use crate::lab::{TestCluster, assert_refused, until, workload_names};
 use crate::operator_errors::{apply, wipe};
-use dray_proto::authority::ClusterKey;
+use dray_pki::authority::ClusterKey;
 use dray_proto::status::Reason;
 use dray_proto::{internal, v1 as wire};
 use futures::TryStreamExt;

@@ -2,10 +2,10 @@
 
 use dray_api::Object;
 use dray_client::{Channel, Kind, Selection};
-use dray_proto::authority::{CERTIFICATE_LIFETIME, CertificateSubject, ClusterKey};
-use dray_proto::connect::ExpectedPeer;
+use dray_pki::authority::{CERTIFICATE_LIFETIME, CertificateSubject, ClusterKey};
+use dray_pki::connect::ExpectedPeer;
+use dray_pki::tls::{CertificateFiles, Credentials, SERVER_NAME};
 use dray_proto::status::Reason;
-use dray_proto::tls::{CertificateFiles, Credentials, SERVER_NAME};
 use dray_proto::v1 as wire;
 use dray_scheduler::config::Timing;
 use parking_lot::Mutex;
@@ -52,7 +52,7 @@ impl TestCluster {
 
     /// Writes the certificates and configuration for a cluster without starting it.
     pub(crate) fn prepare(voters: u64, snapshot_entries: u64) -> TestCluster {
-        dray_proto::tls::install_crypto();
+        dray_pki::tls::install_crypto();
         let directory = tempfile::tempdir().unwrap();
         let key = ClusterKey::generate().unwrap();
         fs::write(directory.path().join("ca.pem"), key.root()).unwrap();

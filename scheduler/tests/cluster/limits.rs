@@ -2,7 +2,7 @@
 
 use crate::agent::FakeAgent;
 use crate::lab::{TEST_TIMEOUT, TestCluster, get, list, until, workload};
-use dray_proto::accept::HANDSHAKES_PER_ADDRESS;
+use dray_pki::accept::HANDSHAKES_PER_ADDRESS;
 use dray_proto::{internal, v1 as wire};
 use futures::FutureExt;
 use internal::agent_message::Message::Report;

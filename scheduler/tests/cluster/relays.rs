@@ -3,9 +3,9 @@
 use crate::agent::{FakeAgent, hello};
 use crate::lab::{TestCluster, get, list, until, workload};
 use dray_api::Object;
+use dray_pki::tls::Credentials;
 use dray_proto::status::{Reason, violations};
 use dray_proto::time::from_ms;
-use dray_proto::tls::Credentials;
 use dray_proto::{internal, v1 as wire};
 use internal::node_image_service_server::NodeImageServiceServer;
 use internal::peer_service_server::{PeerService, PeerServiceServer};

@@ -16,7 +16,7 @@ use anyhow::{Context as _, Result, ensure};
 use dray_client::Client;
 use dray_model::installed::SCHEDULER_SOCKET;
 use dray_model::object::user::FIRST_ADMIN;
-use dray_proto::authority::ClusterKey;
+use dray_pki::authority::ClusterKey;
 use dray_proto::time;
 use dray_proto::v1::cluster_service_client::ClusterServiceClient;
 use dray_proto::v1::user_service_client::UserServiceClient;

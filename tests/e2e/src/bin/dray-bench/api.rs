@@ -25,7 +25,7 @@ const LISTS: usize = 3;
 const DRY_RUNS: u64 = 100;
 
 pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> {
-    dray_proto::tls::install_crypto();
+    dray_pki::tls::install_crypto();
     if plan.includes("api.small") {
         measure_small_cluster(report)?;
     }

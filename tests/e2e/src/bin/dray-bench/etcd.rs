@@ -4,8 +4,8 @@
 use crate::report::BaselineSamples;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::wait;
-use dray_proto::authority::{CERTIFICATE_LIFETIME, CertificateSubject, ClusterKey};
-use dray_proto::tls::{CertificateFiles, Peer};
+use dray_pki::authority::{CERTIFICATE_LIFETIME, CertificateSubject, ClusterKey};
+use dray_pki::tls::{CertificateFiles, Peer};
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};

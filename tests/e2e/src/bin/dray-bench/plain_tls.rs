@@ -39,7 +39,7 @@ pub(crate) fn measure(mib: u32) -> Result<f64> {
 }
 
 fn connections() -> Result<(ClientConnection, ServerConnection)> {
-    dray_proto::tls::install_crypto();
+    dray_pki::tls::install_crypto();
     let (made, mut roots) =
         (rcgen::generate_simple_self_signed(["localhost".to_owned()])?, RootCertStore::empty());
     roots.add(made.cert.der().clone())?;

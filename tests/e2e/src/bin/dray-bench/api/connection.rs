@@ -1,8 +1,8 @@
 //! Connections and requests that the API benchmarks share.
 
 use anyhow::Result;
-use dray_proto::connect::ExpectedPeer;
-use dray_proto::tls::{CertificateFiles, Credentials};
+use dray_pki::connect::ExpectedPeer;
+use dray_pki::tls::{CertificateFiles, Credentials};
 use dray_proto::v1 as wire;
 use std::path::Path;
 use std::time::Instant;

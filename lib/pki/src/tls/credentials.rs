@@ -3,9 +3,9 @@
 use super::Certificate;
 use super::connection::{HTTP_2, PAGE_STREAM};
 use super::verifier::{Trust, Verifier};
-use crate::internal::Renewal;
 use dray_linux::file::replace_file_durably;
 use dray_model::NodeName;
+use dray_proto::internal::Renewal;
 use parking_lot::Mutex;
 use rustls::client::Resumption;
 use rustls::pki_types::pem::PemObject;

@@ -1,7 +1,7 @@
 use super::*;
 use crate::connect::ExpectedPeer;
-use crate::internal::Renewal;
 use crate::tls::{CertificateFiles, Connection, install_crypto};
+use dray_proto::internal::Renewal;
 use std::os::unix::fs::PermissionsExt;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
@@ -28,8 +28,9 @@ async fn connect(client: &Credentials, server: &Credentials) -> Option<(Connecti
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let expected = ExpectedPeer::Exactly(server.certificate().unwrap().peer);
     let channel = client.channel_to(&listener.local_addr().unwrap().to_string(), expected).unwrap();
-    let mut raft = crate::internal::raft_service_client::RaftServiceClient::new(channel);
-    let mut call = tokio::spawn(async move { raft.submit(crate::internal::SubmitRequest::default()).await });
+    let mut raft = dray_proto::internal::raft_service_client::RaftServiceClient::new(channel);
+    let mut call =
+        tokio::spawn(async move { raft.submit(dray_proto::internal::SubmitRequest::default()).await });
     let (daemons, others) = server.incoming(listener);
     let mut incoming = daemons.merge(tokio_stream::wrappers::ReceiverStream::new(others));
     tokio::select! {

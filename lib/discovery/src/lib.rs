@@ -3,13 +3,17 @@
 //! Thousands of agents search at the same time after a leader is lost. Each agent therefore reuses its
 //! connections until it finds the leader, and backs off exponentially while there is none.
 
-use crate::connect::{ChannelError, ExpectedPeer};
-use crate::internal::agent_message::Message;
-use crate::internal::session_service_client::SessionServiceClient;
-use crate::internal::{AgentMessage, Hello, SchedulerMessage};
-use crate::status::{Reason, cause, is_distrust, leader_hint};
-use crate::tls::Credentials;
+#![forbid(unsafe_code)]
+
+pub mod relay;
+
 use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
+use dray_pki::connect::{ChannelError, ExpectedPeer};
+use dray_pki::tls::Credentials;
+use dray_proto::internal::agent_message::Message;
+use dray_proto::internal::session_service_client::SessionServiceClient;
+use dray_proto::internal::{AgentMessage, Hello, SchedulerMessage};
+use dray_proto::status::{Reason, cause, is_distrust, leader_hint};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -151,7 +155,7 @@ impl LeaderDiscovery {
             let mut attached = request_session(&scheduler, channel.clone(), &hello, attempt_timeout).await;
             if attached.as_ref().is_err_and(DiscoveryError::is_unreachable)
                 && let Some(follower) = follower
-                && let Ok(relay) = crate::relay::open(follower).await
+                && let Ok(relay) = relay::open(follower).await
             {
                 let relayed = self.connect(&relay.to_string())?;
                 attached = request_session(&scheduler, relayed, &hello, attempt_timeout).await;

@@ -13,8 +13,8 @@ pub(crate) use connection::{HTTP_2, PAGE_STREAM};
 pub use credentials::{CertificateFiles, Credentials, CredentialsError};
 pub(crate) use credentials::{certificates, write_private};
 
-use crate::status::Reason;
 use dray_model::NodeName;
+use dray_proto::status::Reason;
 use ring::digest::{SHA256, digest};
 use rustls::CipherSuite;
 use rustls::pki_types::CertificateDer;

@@ -12,8 +12,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::internal::RelayedBytes;
-use crate::internal::session_service_client::SessionServiceClient;
+use dray_proto::internal::RelayedBytes;
+use dray_proto::internal::session_service_client::SessionServiceClient;
 
 const CHUNK_BYTES: usize = 16 << 10;
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);

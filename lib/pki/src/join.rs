@@ -1,10 +1,10 @@
 //! The text of a join token. It has all that a new machine needs: where the schedulers are, the CA by which it
 //! recognizes them, and a secret.
 
-use crate::internal::JoinTokenContents;
 use crate::tls::{Credentials, CredentialsError, certificate_pem, certificates};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use dray_proto::internal::JoinTokenContents;
 use prost::Message as _;
 use ring::digest::{SHA256, digest};
 use std::str::FromStr;
