@@ -23,7 +23,7 @@ use crate::vault::Vault;
 use crate::{health, membership, notifier, state_backup, trust, upgrade};
 use anyhow::{Context, Result, anyhow};
 use dray_pki::tls::Credentials;
-use dray_scheduler_core::{Replica, replica};
+use dray_scheduler_core::{RaftReplica, consensus};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
@@ -136,7 +136,7 @@ async fn start_replica(
         .ok()
         .context("failed to generate a random nonce")?;
     let nonce = u64::from_ne_bytes(nonce.expose());
-    let setup = replica::ReplicaConfig {
+    let setup = consensus::RaftConfig {
         id: config.id,
         cidr: config.cluster_cidr,
         election_ticks: config.timing.election_ticks,
@@ -148,7 +148,7 @@ async fn start_replica(
         seed: nonce,
         max_version: config.cluster_version_max,
     };
-    let replica = Replica::new(setup, recovered, &raft_logger())
+    let replica = RaftReplica::new(setup, recovered, &raft_logger())
         .context("failed to start Raft from the stored Raft log")?;
     let (last_term, last_index) = replica.last_entry();
     match replica.state().identity().cluster() {

@@ -8,7 +8,7 @@ use dray_linux::file::replace_file_durably;
 use dray_pki::backup::Summary;
 use dray_scheduler_core::State;
 use dray_scheduler_core::codec::RELEASE;
-use dray_scheduler_core::replica::Backup;
+use dray_scheduler_core::consensus::Backup;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use tokio::task::spawn_blocking;

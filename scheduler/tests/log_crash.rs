@@ -6,7 +6,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use dray_scheduler::raft::log::RaftLog;
-use dray_scheduler_core::replica::{LogEntry, Persist};
+use dray_scheduler_core::consensus::{LogEntry, Persist};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};

@@ -13,8 +13,8 @@ mod checkpoints;
 
 pub use checkpoints::CheckpointAssignments;
 
-use crate::replication::VolumeGroup;
 use crate::state::State;
+use crate::volume_replication::VolumeGroup;
 use dray_model::assignment::{
     Assignment, AssignmentDiff, ImageAssignment, MigrationAssignment, PeerNode, TaskAssignment, VolumeAction,
     VolumeAssignment,

@@ -429,10 +429,10 @@ pub enum Op {
     /// Changes which machines or keys the cluster trusts.
     ChangeTrust(TrustChange),
     /// Makes every scheduler snapshot its state at this entry, for [`Op::Compare`]. Proposed by
-    /// [`crate::Replica`] itself.
+    /// [`crate::RaftReplica`] itself.
     TakeSnapshot,
     /// Makes every scheduler compare the hash of its state snapshot with the leader's, and stop if they
-    /// differ. Proposed by [`crate::Replica`] itself.
+    /// differ. Proposed by [`crate::RaftReplica`] itself.
     Compare {
         /// The Dray release that computed the digest of the replicated state. Schedulers of other releases
         /// skip the comparison.

@@ -38,7 +38,7 @@ pub enum MembershipChange {
         address: SocketAddr,
         nonce: u64,
     },
-    /// Makes a learner a voter. Proposed by [`crate::Replica`] itself.
+    /// Makes a learner a voter. Proposed by [`crate::RaftReplica`] itself.
     Promote {
         id: u64,
     },

@@ -13,8 +13,8 @@ mod jobs;
 mod placement;
 mod queue;
 mod replicas;
-mod replication;
 mod rollout;
+mod volume_replication;
 
 pub(crate) use placement::{by_priority, tasks_to_place};
 
@@ -176,7 +176,7 @@ pub fn plan(state: &State, now_ms: u64, config: &PlannerConfig) -> Plan {
     bases::plan_discards(state, now_ms, &mut plan);
     queue::plan_admissions(state, now_ms, config, &mut plan);
     // Runs before placement, because a task is placed where its volumes are.
-    replication::plan_failovers(state, &mut plan);
+    volume_replication::plan_failovers(state, &mut plan);
     jobs::plan_runs(state, now_ms, &mut plan);
     replicas::plan_slots(state, &mut plan);
     let mut budgets = DisruptionBudgets::new(state);
@@ -193,7 +193,7 @@ pub fn plan(state: &State, now_ms: u64, config: &PlannerConfig) -> Plan {
     }
     evictions::plan_evictions(&mut snapshot, &mut budgets, &mut plan);
     // Runs after placement and drains, so that tasks get disk space before volume replicas.
-    replication::plan_replication(&mut snapshot, now_ms, config, &mut plan);
+    volume_replication::plan_replication(&mut snapshot, now_ms, config, &mut plan);
     // Runs after drains, so that checkpoints and migrations don't starve each other.
     checkpoints::plan_due(state, now_ms, &mut plan);
     plan

@@ -13,7 +13,7 @@ use dray_proto::time::from_ms;
 use dray_proto::{internal, v1 as wire};
 use dray_scheduler_core::apply::check_namespace;
 use dray_scheduler_core::command::ImportedVolume;
-use dray_scheduler_core::replication::VolumeGroup;
+use dray_scheduler_core::volume_replication::VolumeGroup;
 use dray_scheduler_core::{Change, Op, Refusal, State};
 use futures::StreamExt;
 use futures::future::join_all;

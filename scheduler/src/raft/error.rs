@@ -1,7 +1,7 @@
 //! Why a read or write of the replicated cluster state failed.
 
 use dray_scheduler_core::codec::{DecodeError, EncodeError};
-use dray_scheduler_core::replica::{LeadershipLost, StartError, SubmitError};
+use dray_scheduler_core::consensus::{LeadershipLost, StartError, SubmitError};
 use dray_scheduler_core::{ClusterVersion, Refusal};
 
 /// The reason why a write to the cluster state was not applied, or why its outcome is unknown.

@@ -18,11 +18,11 @@ use super::transport::{LinkEvent, Transport};
 use crate::instruments::Instruments;
 use dray_linux::clock::unix_ms;
 use dray_model::ClusterId;
-use dray_scheduler_core::replica::{
+use dray_scheduler_core::consensus::{
     self, AppliedProposal, Backup, Effects, EncodedSnapshot, Envelope, FatalError, SnapshotDraft, StartError,
     StepError, Ticket,
 };
-use dray_scheduler_core::{AffectedNodes, Clock, Command, Replica, State};
+use dray_scheduler_core::{AffectedNodes, Clock, Command, RaftReplica, State};
 use parking_lot::{Mutex, RwLock};
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -54,7 +54,7 @@ pub struct RaftStatus {
 pub enum HostError {
     /// This scheduler's Raft replica hit a fatal error.
     #[error(transparent)]
-    Replica(#[from] FatalError),
+    RaftReplica(#[from] FatalError),
     /// Writing the Raft log or a Raft snapshot to disk failed.
     #[error("failed to persist the Raft log")]
     Log(#[from] LogError),
@@ -72,7 +72,7 @@ type Proposer = oneshot::Sender<Result<AppliedProposal, ProposeError>>;
 /// A caller that waits for a Raft read index. Dropping it fails the read.
 type Reader = oneshot::Sender<u64>;
 /// Makes a replica found, join, restore or recover a cluster.
-type Initializer = Box<dyn FnOnce(&mut Replica) -> Result<(), StartError> + Send>;
+type Initializer = Box<dyn FnOnce(&mut RaftReplica) -> Result<(), StartError> + Send>;
 
 enum Input {
     Propose(Box<Command>, Proposer),
@@ -84,7 +84,7 @@ enum Input {
 
 /// State shared between the Raft thread and every [`RaftHandle`].
 struct Shared {
-    replica: Mutex<Replica>,
+    replica: Mutex<RaftReplica>,
     durable: RwLock<(State, ChangeRing)>,
     clock: Mutex<Clock>,
     started: Instant,
@@ -141,7 +141,7 @@ impl std::fmt::Debug for RaftHandle {
 /// The components needed to start the thread that runs Raft.
 pub struct HostParts {
     /// This scheduler's Raft replica, initialized from the Raft log on disk.
-    pub replica: Replica,
+    pub replica: RaftReplica,
     /// The durable Raft log.
     pub log: RaftLog,
     /// The directory of schedulers, which the thread keeps in step with the log.
@@ -279,7 +279,7 @@ impl RaftHandle {
     }
 
     /// Returns the configuration of this scheduler's Raft replica.
-    pub fn config(&self) -> replica::ReplicaConfig {
+    pub fn config(&self) -> consensus::RaftConfig {
         self.shared.replica.lock().config().clone()
     }
 
@@ -424,7 +424,7 @@ impl Host {
         }
     }
 
-    fn step(&mut self, replica: &mut Replica, message: &[u8]) {
+    fn step(&mut self, replica: &mut RaftReplica, message: &[u8]) {
         match replica.step(message) {
             Ok(()) => {}
             Err(error @ StepError::OtherCluster { theirs, .. }) if self.other_cluster != Some(theirs) => {
@@ -437,7 +437,7 @@ impl Host {
 
     fn quarantine_for(&self, error: HostError) -> HostError {
         match error {
-            HostError::Replica(fatal) if fatal.needs_quarantine() => {
+            HostError::RaftReplica(fatal) if fatal.needs_quarantine() => {
                 HostError::Quarantined(quarantine(self.log.directory(), fatal.to_string()))
             }
             other => other,
@@ -487,7 +487,7 @@ impl Host {
         Ok(self.shared.replica.lock().finish_snapshot(finished)?)
     }
 
-    fn send(&mut self, messages: Vec<Envelope>, replica: &mut Replica) {
+    fn send(&mut self, messages: Vec<Envelope>, replica: &mut RaftReplica) {
         for message in messages {
             if let Some(lost) = self.transport.send(message) {
                 report_link_event(replica, lost);
@@ -520,7 +520,7 @@ impl Host {
     }
 }
 
-fn report_link_event(replica: &mut Replica, event: LinkEvent) {
+fn report_link_event(replica: &mut RaftReplica, event: LinkEvent) {
     match event {
         LinkEvent::Unreachable(id) => replica.unreachable(id),
         LinkEvent::SnapshotSent(id) => replica.snapshot_sent(id, true),

@@ -13,7 +13,7 @@
 
 use super::snapshot_file::{self, StagedSnapshot};
 use super::wal::{OpenedWal, Wal, WalError, io_error, sync_directory_of};
-use dray_scheduler_core::replica::{LogEntry, Persist, Recovered};
+use dray_scheduler_core::consensus::{LogEntry, Persist, Recovered};
 use prost::Message;
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};

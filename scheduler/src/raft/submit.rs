@@ -12,7 +12,7 @@ use dray_proto::internal::raft_service_client::RaftServiceClient;
 use dray_proto::internal::{CommandResult, SubmitRequest, SubmitResponse};
 use dray_scheduler_core::Command;
 use dray_scheduler_core::codec::{decode_command, decode_result, encode_forwarded, encode_result};
-use dray_scheduler_core::replica::AppliedProposal;
+use dray_scheduler_core::consensus::AppliedProposal;
 use futures::future::join_all;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};

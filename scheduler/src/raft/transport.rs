@@ -12,7 +12,7 @@ use super::peers::Peers;
 use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
 use dray_proto::internal::RaftFrame;
 use dray_proto::internal::raft_service_client::RaftServiceClient;
-use dray_scheduler_core::replica::Envelope;
+use dray_scheduler_core::consensus::Envelope;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::mpsc;

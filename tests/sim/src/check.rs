@@ -13,7 +13,7 @@ use dray_model::{
 use dray_scheduler_core::checkpoints::chain;
 use dray_scheduler_core::plan::PlannerConfig;
 use dray_scheduler_core::state::CHECKPOINT_COPIES;
-use dray_scheduler_core::{Change, ClusterVersion, Lane, Replica, State};
+use dray_scheduler_core::{Change, ClusterVersion, Lane, RaftReplica, State};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A safety or liveness invariant that a simulation run violated.
@@ -240,7 +240,7 @@ impl InvariantChecker {
         nodes: &BTreeMap<u64, Node>,
     ) -> Result<bool, InvariantViolation> {
         let Some(lost) = self.lost_generation else { return Ok(true) };
-        let states = || schedulers.values().filter_map(Scheduler::durable_replica).map(Replica::state);
+        let states = || schedulers.values().filter_map(Scheduler::durable_replica).map(RaftReplica::state);
         let Some(state) = states().find(|state| state.identity().generation() > lost) else {
             if let Some(on_hold) = states().find(|state| state.identity().is_on_hold()) {
                 self.removed_unseen = removed_unseen(on_hold, nodes);

@@ -6,7 +6,7 @@ use crate::node::number_of;
 use crate::scheduler::Scheduler;
 use crate::world::World;
 use dray_model::Volume;
-use dray_scheduler_core::{Op, Replica};
+use dray_scheduler_core::{Op, RaftReplica};
 
 /// How long the operator may need for each step, including the faults that delay it.
 const STEP_TIMEOUT_MS: u64 = 200_000;
@@ -28,7 +28,7 @@ pub fn run(world: &mut World, mut backups: Vec<Vec<u8>>) -> Result<(), Invariant
         run_for(world, 1..12_000)?;
     }
     let machine = world.fabric.rng.range(1..4);
-    let loses_quorum = |replica: &Replica| replica.state().members().voters().count() == 3;
+    let loses_quorum = |replica: &RaftReplica| replica.state().members().voters().count() == 3;
     let can_recover = world.schedulers[&machine].durable_replica().is_some_and(loses_quorum)
         && world.fabric.rng.chance(400);
     let backup = world.fabric.rng.pick(&backups);
@@ -46,7 +46,7 @@ pub fn run(world: &mut World, mut backups: Vec<Vec<u8>>) -> Result<(), Invariant
     world.converge()
 }
 
-fn has_data(replica: &Replica) -> bool {
+fn has_data(replica: &RaftReplica) -> bool {
     replica.state().identity().cluster().is_some()
 }
 
@@ -121,7 +121,7 @@ pub(crate) fn request(world: &mut World, op: &Op) {
     for leader in world
         .schedulers
         .values_mut()
-        .filter(|one| one.durable_replica().is_some_and(Replica::is_active_leader))
+        .filter(|one| one.durable_replica().is_some_and(RaftReplica::is_active_leader))
     {
         leader.request(op.clone(), &mut world.fabric);
     }

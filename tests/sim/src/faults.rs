@@ -9,7 +9,7 @@ use crate::rng::SimRng;
 use crate::scheduler::Scheduler;
 use crate::world::World;
 use dray_model::MigrationPhase;
-use dray_scheduler_core::Replica;
+use dray_scheduler_core::RaftReplica;
 
 /// How often, and which, faults occur in one simulation run.
 #[derive(Debug, Clone, Copy)]
@@ -158,7 +158,7 @@ pub fn trigger_phase_faults(world: &mut World, entered: &[PhaseChange]) {
 }
 
 fn leader(world: &World) -> Option<u64> {
-    let leads = |s: &&Scheduler| s.replica.as_ref().is_some_and(Replica::is_active_leader);
+    let leads = |s: &&Scheduler| s.replica.as_ref().is_some_and(RaftReplica::is_active_leader);
     world.schedulers.values().find(leads).map(|scheduler| scheduler.id)
 }
 
@@ -358,7 +358,7 @@ fn cut(fabric: &mut Fabric, one: Host, other: Host) {
 
 fn depose(world: &mut World, node: u64, ms: u64) {
     let leads =
-        |scheduler: &&mut Scheduler| scheduler.replica.as_ref().is_some_and(Replica::is_active_leader);
+        |scheduler: &&mut Scheduler| scheduler.replica.as_ref().is_some_and(RaftReplica::is_active_leader);
     let Some(leader) = world.schedulers.values_mut().find(leads) else { return };
     let others = (1..4).filter(|other| *other != leader.id);
     for other in others {

@@ -9,7 +9,7 @@ use dray_model::{Node, Task};
 use dray_scheduler_core::State;
 use dray_scheduler_core::conditions::{DRAINED, of_node};
 use dray_scheduler_core::place::{TaskRequirements, waiting};
-use dray_scheduler_core::replication::VolumeGroup;
+use dray_scheduler_core::volume_replication::VolumeGroup;
 
 use crate::kernel::ContainerState;
 use crate::node::number_of;

@@ -6,7 +6,7 @@ use crate::fabric::Host;
 use crate::scheduler::{Scheduler, machine_of};
 use crate::world::World;
 use dray_scheduler_core::membership::MembershipChange;
-use dray_scheduler_core::{Replica, State};
+use dray_scheduler_core::{RaftReplica, State};
 
 /// Takes the next step for each machine. Every step may be lost or refused, and is then repeated.
 pub fn step(world: &mut World) -> Result<(), InvariantViolation> {
@@ -26,9 +26,12 @@ fn step_machine(world: &mut World, machine: u64) -> Result<(), InvariantViolatio
         }
         return Ok(());
     }
-    let leads = |one: &&Scheduler| one.durable_replica().is_some_and(Replica::is_active_leader);
-    let Some(leader) =
-        world.schedulers.values().filter(leads).max_by_key(|one| one.durable_replica().map(Replica::term))
+    let leads = |one: &&Scheduler| one.durable_replica().is_some_and(RaftReplica::is_active_leader);
+    let Some(leader) = world
+        .schedulers
+        .values()
+        .filter(leads)
+        .max_by_key(|one| one.durable_replica().map(RaftReplica::term))
     else {
         return Ok(());
     };
@@ -37,7 +40,7 @@ fn step_machine(world: &mut World, machine: u64) -> Result<(), InvariantViolatio
     let change = match (member, own.empty_nonce()) {
         (None, Some(nonce)) => MembershipChange::Add { id, address: own.address(), nonce },
         (Some(member), Some(nonce)) if member.nonce == nonce => {
-            let draft = leader.durable_replica().map(Replica::draft);
+            let draft = leader.durable_replica().map(RaftReplica::draft);
             let own = world.schedulers.get_mut(&machine).zip(draft);
             return own.map_or(Ok(()), |(own, draft)| own.initialize(draft, &mut world.fabric));
         }
@@ -57,7 +60,7 @@ fn step_machine(world: &mut World, machine: u64) -> Result<(), InvariantViolatio
 }
 
 fn durable_state(scheduler: &Scheduler) -> Option<&State> {
-    scheduler.durable_replica().map(Replica::state)
+    scheduler.durable_replica().map(RaftReplica::state)
 }
 
 /// Whether member `id` would answer a status request from the machine `asker`.

@@ -6,7 +6,7 @@ use crate::user::MAX_LAG;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::{Liveness, Volume, VolumeDir, VolumeReplica};
 use dray_scheduler_core::State;
-use dray_scheduler_core::replication::VolumeGroup;
+use dray_scheduler_core::volume_replication::VolumeGroup;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -18,13 +18,13 @@ use crate::user::{UserRequest, UserResponse};
 use dray_model::assignment::{Assignment, AssignmentDiff};
 use dray_scheduler_core::admission::Admission;
 use dray_scheduler_core::assignment::CheckpointAssignments;
+use dray_scheduler_core::consensus::{
+    Effects, EncodedSnapshot, FatalError, ProposalResponse as Applied, RaftConfig, ReadResponse, StartError,
+    Ticket,
+};
 use dray_scheduler_core::liveness::HeartbeatTiming;
 use dray_scheduler_core::plan::PlannerConfig;
-use dray_scheduler_core::replica::{
-    Effects, EncodedSnapshot, FatalError, ProposalResponse as Applied, ReadResponse, ReplicaConfig,
-    StartError, Ticket,
-};
-use dray_scheduler_core::{AffectedNodes, Change, ClusterVersion, Command, Op, Replica, State};
+use dray_scheduler_core::{AffectedNodes, Change, ClusterVersion, Command, Op, RaftReplica, State};
 use lead::LeaderState;
 use sessions::Session;
 use std::collections::BTreeMap;
@@ -138,7 +138,7 @@ pub struct Scheduler {
     timing: HeartbeatTiming,
     planning: PlannerConfig,
     /// The Raft replica; `None` while the process is down.
-    pub replica: Option<Replica>,
+    pub replica: Option<RaftReplica>,
     disk: Disk,
     /// Effects whose disk write is in progress.
     writing: Option<Effects>,
@@ -196,7 +196,7 @@ impl Scheduler {
 
     /// Returns the replicated state, or `None` while the process is down.
     pub fn state(&self) -> Option<&State> {
-        self.replica.as_ref().map(Replica::state)
+        self.replica.as_ref().map(RaftReplica::state)
     }
 
     fn after(&self, ms: u64, timer: SchedulerTimer, fabric: &mut Fabric) {
@@ -208,7 +208,7 @@ impl Scheduler {
             return Ok(());
         }
         fabric.note(|| format!("scheduler-{} starts", self.id));
-        let config = ReplicaConfig {
+        let config = RaftConfig {
             id: self.member_id,
             cidr: "10.88.0.0/16".parse().expect("a valid range"),
             election_ticks: 10,
@@ -221,7 +221,7 @@ impl Scheduler {
             max_version: self.supported_version,
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        self.replica = Some(Replica::new(config, self.disk.recovered(), &logger)?);
+        self.replica = Some(RaftReplica::new(config, self.disk.recovered(), &logger)?);
         self.observe_leader(fabric);
         self.after(TICK_MS, SchedulerTimer::Tick, fabric);
         self.after(TICK_MS / 2, SchedulerTimer::LeaderLoop, fabric);
@@ -450,7 +450,7 @@ impl Scheduler {
         }
     }
 
-    fn send_all(&mut self, messages: Vec<dray_scheduler_core::replica::Envelope>, fabric: &mut Fabric) {
+    fn send_all(&mut self, messages: Vec<dray_scheduler_core::consensus::Envelope>, fabric: &mut Fabric) {
         for message in messages {
             let sent = fabric.send(
                 self.host(),

@@ -8,8 +8,8 @@ use super::volume_replicas::{release_replicas, require_fresh_snapshot};
 use super::volumes::{detach, detach_with_warning, existing_group};
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
-use crate::replication::{FailoverBlocker, VolumeGroup, counterpart};
 use crate::state::State;
+use crate::volume_replication::{FailoverBlocker, VolumeGroup, counterpart};
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::{DesiredState, Migration, Node, TaskPhase, Volume, VolumeId, VolumeReplica};
 

@@ -1,4 +1,4 @@
-//! Changes the cluster's schedulers. [`crate::Replica`] then makes Raft's configuration follow.
+//! Changes the cluster's schedulers. [`crate::RaftReplica`] then makes Raft's configuration follow.
 
 use crate::membership::MembershipChange;
 use crate::outcome::{OpResult, Reply};

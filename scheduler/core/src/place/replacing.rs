@@ -10,7 +10,7 @@ use super::{
     check_preflight,
 };
 use crate::checkpoints::StartSource;
-use crate::replication::VolumeGroup;
+use crate::volume_replication::VolumeGroup;
 
 /// The next step in replacing a running task.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,8 +3,8 @@
 
 use crate::checkpoints::start_source;
 use crate::place::{ClusterSnapshot, Constraints, Horizon, Ranking, TaskRequirements};
-use crate::replication::{FailoverBlocker, VolumeGroup};
 use crate::state::{State, has_stopped};
+use crate::volume_replication::{FailoverBlocker, VolumeGroup};
 use dray_model::ids::{CheckpointName, NodeName, WorkloadName};
 use dray_model::node_probe::NodeProbe;
 use dray_model::{Task, Workload};

@@ -15,8 +15,8 @@ use crate::place::room::{DISPLACED_MAX, automatic_target, relieving};
 use crate::place::{
     ClusterSnapshot, Horizon, Ranking, TaskRequirements, check_capacity, is_crashing, stop_and_move, to_drain,
 };
-use crate::replication::VolumeGroup;
 use crate::state::State;
+use crate::volume_replication::VolumeGroup;
 
 /// How long a probe must fail before tasks leave. Other nodes may be about to report the same.
 const FAULT_DELAY_MS: u64 = 10_000;

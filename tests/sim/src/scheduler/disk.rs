@@ -1,6 +1,6 @@
 //! A scheduler's simulated disk. Synced data survives any crash.
 
-use dray_scheduler_core::replica::{Persist, Recovered};
+use dray_scheduler_core::consensus::{Persist, Recovered};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

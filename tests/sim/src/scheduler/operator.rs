@@ -3,9 +3,9 @@
 use super::{Disk, Proposer, Scheduler};
 use crate::check::InvariantViolation;
 use crate::fabric::Fabric;
+use dray_scheduler_core::consensus::{Backup, SnapshotDraft, StartError};
 use dray_scheduler_core::membership::MembershipChange;
-use dray_scheduler_core::replica::{Backup, SnapshotDraft, StartError};
-use dray_scheduler_core::{ClusterVersion, Op, Replica};
+use dray_scheduler_core::{ClusterVersion, Op, RaftReplica};
 use std::net::{Ipv4Addr, SocketAddr};
 
 /// Returns the machine that runs the member with a Raft ID. Each reinstallation adds 3 to a machine's ID.
@@ -19,7 +19,7 @@ impl Scheduler {
     }
 
     /// Returns the replica, unless the process is down, paused or writing to its disk.
-    pub fn durable_replica(&self) -> Option<&Replica> {
+    pub fn durable_replica(&self) -> Option<&RaftReplica> {
         self.replica.as_ref().filter(|_| self.is_free())
     }
 
@@ -60,7 +60,7 @@ impl Scheduler {
             )
         });
         let (address, now_ms) = (self.address(), self.now_ms(fabric));
-        let take_over = |replica: &mut Replica| match backup {
+        let take_over = |replica: &mut RaftReplica| match backup {
             Some(bytes) => replica.restore_backup(Backup::decode(bytes, replica.config())?, address, now_ms),
             None => replica.recover(address, now_ms),
         };
@@ -75,7 +75,7 @@ impl Scheduler {
 
     fn fill(
         &mut self,
-        fill: impl FnOnce(&mut Replica) -> Result<(), StartError>,
+        fill: impl FnOnce(&mut RaftReplica) -> Result<(), StartError>,
         fabric: &mut Fabric,
     ) -> Result<(), InvariantViolation> {
         match self.replica.as_mut().map_or(Ok(()), fill) {

@@ -8,9 +8,9 @@ use dray_model::{LogMismatch, LogPosition, NodeName};
 use dray_scheduler_core::apply::plan_record_held_node;
 use dray_scheduler_core::assignment::{CheckpointAssignments, assignment_with};
 use dray_scheduler_core::command::NodeReport;
+use dray_scheduler_core::consensus::{AppliedProposal, LeadershipLost};
 use dray_scheduler_core::liveness::{Heartbeat, HeartbeatAction};
-use dray_scheduler_core::replica::{AppliedProposal, LeadershipLost};
-use dray_scheduler_core::{AffectedNodes, Command, Op, Replica, Reply, assignment, diff_to_send};
+use dray_scheduler_core::{AffectedNodes, Command, Op, RaftReplica, Reply, assignment, diff_to_send};
 
 /// With at most this many sessions, each change also verifies that the assignments of supposedly unaffected
 /// nodes are unchanged.
@@ -51,7 +51,7 @@ impl Scheduler {
                     self.send_to_agent(id, node, ToNode::OnHold, fabric);
                 } else if is_admitted && self.leads() && self.propose(op, Proposer::Hello(id), fabric) {
                     self.sessions.insert(id, Session { node, number: None, sent: Assignment::default() });
-                } else if !is_admitted && self.replica.as_ref().is_some_and(Replica::is_active_leader) {
+                } else if !is_admitted && self.replica.as_ref().is_some_and(RaftReplica::is_active_leader) {
                     // As in `SessionService::admit`, a log mismatch names no leader, so the agent tries the next scheduler.
                     self.send_to_agent(id, node, ToNode::Closed, fabric);
                 } else {
@@ -225,7 +225,7 @@ impl Scheduler {
 
     /// Sends assignment diffs to the agents of all affected nodes.
     pub(super) fn assign(&mut self, concerned: &AffectedNodes, fabric: &mut Fabric) {
-        let Some(state) = self.replica.as_ref().map(Replica::state) else { return };
+        let Some(state) = self.replica.as_ref().map(RaftReplica::state) else { return };
         let mut nodes = concerned.nodes.clone();
         if concerned.checkpoints {
             let assignments = CheckpointAssignments::of(state);

@@ -74,10 +74,10 @@ pub struct Recovered {
 pub struct Envelope {
     /// The recipient's Raft id.
     pub to: u64,
-    /// The encoded Raft message, to pass to the recipient's [`super::Replica::step`].
+    /// The encoded Raft message, to pass to the recipient's [`super::RaftReplica::step`].
     pub bytes: Vec<u8>,
     /// Whether the message contains a Raft snapshot. If so, the code that sends it must report the delivery
-    /// result with [`super::Replica::snapshot_sent`].
+    /// result with [`super::RaftReplica::snapshot_sent`].
     pub snapshot: bool,
 }
 

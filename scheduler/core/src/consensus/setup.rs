@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 
 /// The configuration of a Raft replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReplicaConfig {
+pub struct RaftConfig {
     /// This voter's Raft id.
     pub id: u64,
     /// The cluster's IP address range. Must be the same on all schedulers.
@@ -45,7 +45,7 @@ pub struct ReplicaConfig {
 }
 
 /// Refuses a configuration whose IP address range differs from the one in the Raft log.
-pub(super) fn check_config(config: &ReplicaConfig, state: &State) -> Result<(), StartError> {
+pub(super) fn check_config(config: &RaftConfig, state: &State) -> Result<(), StartError> {
     match state.identity().cluster() {
         Some(cluster) if state.cidr() != config.cidr => {
             Err(StartError::CidrMismatch { cluster, stored: state.cidr(), configured: config.cidr })
@@ -54,7 +54,7 @@ pub(super) fn check_config(config: &ReplicaConfig, state: &State) -> Result<(), 
     }
 }
 
-pub(super) fn raft_config(config: &ReplicaConfig, applied: u64) -> raft::Config {
+pub(super) fn raft_config(config: &RaftConfig, applied: u64) -> raft::Config {
     raft::Config {
         id: config.id,
         applied,
@@ -74,14 +74,14 @@ pub(super) fn raft_config(config: &ReplicaConfig, applied: u64) -> raft::Config 
 
 /// The Raft snapshot of an empty data directory, at index 1 and term 1. It lists no voters, so Raft never starts an
 /// election.
-pub(super) fn empty_snapshot(config: &ReplicaConfig) -> Result<Snapshot, EncodeError> {
+pub(super) fn empty_snapshot(config: &RaftConfig) -> Result<Snapshot, EncodeError> {
     let mut state = State::new(config.cidr);
     apply_noop(&mut state, 1);
     snapshot_of(state.tables(), 1)
 }
 
 /// The first Raft snapshot of a new cluster, whose only voter is this scheduler.
-pub(super) fn first_snapshot(config: &ReplicaConfig, address: SocketAddr) -> Result<Snapshot, EncodeError> {
+pub(super) fn first_snapshot(config: &RaftConfig, address: SocketAddr) -> Result<Snapshot, EncodeError> {
     let mut state = State::new(config.cidr);
     apply_noop(&mut state, 1);
     *state.identity_mut() = ClusterIdentity::new(ClusterId(mix(config.nonce)));

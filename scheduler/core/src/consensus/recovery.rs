@@ -4,7 +4,7 @@
 
 use super::setup::{check_config, decode, snapshot_of};
 use super::timeouts::mix;
-use super::{Replica, ReplicaConfig, StartError, check_version, command_of, leadership_of};
+use super::{RaftConfig, RaftReplica, StartError, check_version, command_of, leadership_of};
 use crate::apply::apply;
 use crate::codec;
 use crate::state::State;
@@ -30,7 +30,7 @@ impl Backup {
     ///
     /// # Errors
     /// The bytes are from an incompatible release, or the state doesn't fit `config`.
-    pub fn decode(bytes: &[u8], config: &ReplicaConfig) -> Result<Backup, StartError> {
+    pub fn decode(bytes: &[u8], config: &RaftConfig) -> Result<Backup, StartError> {
         let snapshot: Snapshot = decode("snapshot", bytes)?;
         let state = codec::decode_state(&snapshot.data)?;
         check_version(config, state.cluster_version())?;
@@ -39,7 +39,7 @@ impl Backup {
     }
 }
 
-impl Replica {
+impl RaftReplica {
     /// Makes an empty replica, at `address`, the only voter of the cluster in `backup`. The next [`super::Effects`]
     /// persist it.
     ///

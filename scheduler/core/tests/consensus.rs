@@ -3,11 +3,11 @@
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
 use dray_model::ids::NodeName;
-use dray_scheduler_core::membership::MembershipChange;
-use dray_scheduler_core::replica::{
-    Effects, FatalError, LeadershipLost, Recovered, ReplicaConfig, StartError, SubmitError, Ticket,
+use dray_scheduler_core::consensus::{
+    Effects, FatalError, LeadershipLost, RaftConfig, Recovered, StartError, SubmitError, Ticket,
 };
-use dray_scheduler_core::{ClusterVersion, Command, Op, Replica, Reply, codec};
+use dray_scheduler_core::membership::MembershipChange;
+use dray_scheduler_core::{ClusterVersion, Command, Op, RaftReplica, Reply, codec};
 use prost_raft::Message as _;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -44,7 +44,7 @@ impl Disk {
 }
 
 struct TestCluster {
-    replicas: BTreeMap<u64, Replica>,
+    replicas: BTreeMap<u64, RaftReplica>,
     disks: BTreeMap<u64, Disk>,
     partitioned: BTreeSet<u64>,
     responses: BTreeMap<(u64, Ticket), Result<Reply, LeadershipLost>>,
@@ -53,8 +53,8 @@ struct TestCluster {
     starts: u64,
 }
 
-fn config(id: u64) -> ReplicaConfig {
-    ReplicaConfig {
+fn config(id: u64) -> RaftConfig {
+    RaftConfig {
         id,
         cidr: "10.88.0.0/16".parse().unwrap(),
         election_ticks: 10,
@@ -68,8 +68,8 @@ fn config(id: u64) -> ReplicaConfig {
     }
 }
 
-fn start(config: ReplicaConfig, stored: Recovered) -> Replica {
-    Replica::new(config, stored, &slog::Logger::root(slog::Discard, slog::o!())).unwrap()
+fn start(config: RaftConfig, stored: Recovered) -> RaftReplica {
+    RaftReplica::new(config, stored, &slog::Logger::root(slog::Discard, slog::o!())).unwrap()
 }
 
 fn address(id: u64) -> std::net::SocketAddr {
@@ -106,7 +106,7 @@ impl TestCluster {
         TestCluster::with(config)
     }
 
-    fn with(config: impl Fn(u64) -> ReplicaConfig) -> TestCluster {
+    fn with(config: impl Fn(u64) -> RaftConfig) -> TestCluster {
         let mut trio = TestCluster {
             replicas: (1..=3).map(|id| (id, start(config(id), Recovered::default()))).collect(),
             disks: (1..=3).map(|id| (id, Disk::default())).collect(),
@@ -136,7 +136,7 @@ impl TestCluster {
         self.at(id).initialize(snapshot).unwrap();
     }
 
-    fn at(&mut self, id: u64) -> &mut Replica {
+    fn at(&mut self, id: u64) -> &mut RaftReplica {
         self.replicas.get_mut(&id).unwrap()
     }
 
@@ -180,7 +180,7 @@ impl TestCluster {
 
     fn tick(&mut self, times: usize) {
         for _ in 0..times {
-            self.replicas.values_mut().for_each(Replica::tick);
+            self.replicas.values_mut().for_each(RaftReplica::tick);
             self.settle().unwrap();
         }
     }
@@ -189,7 +189,7 @@ impl TestCluster {
     fn leader(&mut self) -> u64 {
         for _ in 0..200 {
             self.tick(1);
-            let leads = |(id, replica): (&u64, &Replica)| {
+            let leads = |(id, replica): (&u64, &RaftReplica)| {
                 (replica.is_active_leader() && !self.partitioned.contains(id)).then_some(*id)
             };
             if let Some(id) = self.replicas.iter().find_map(leads) {
@@ -202,7 +202,7 @@ impl TestCluster {
     /// Ticks until a voter hits a fatal error, and returns the error.
     fn fatal(&mut self) -> FatalError {
         let mut tick = || {
-            self.replicas.values_mut().for_each(Replica::tick);
+            self.replicas.values_mut().for_each(RaftReplica::tick);
             self.settle().err()
         };
         (0..300).find_map(|_| tick()).unwrap()
@@ -218,7 +218,7 @@ impl TestCluster {
 
     fn restart(&mut self, id: u64) {
         self.starts += 1;
-        let config = ReplicaConfig { nonce: 100 + self.starts, ..config(id) };
+        let config = RaftConfig { nonce: 100 + self.starts, ..config(id) };
         self.replicas.insert(id, start(config, self.disks[&id].recovered()));
     }
 
@@ -297,7 +297,7 @@ fn lagging_follower_gets_snapshot() {
 
 #[test]
 fn few_large_entries_are_compacted() {
-    let mut trio = TestCluster::with(|id| ReplicaConfig { snapshot_every: 1000, ..config(id) });
+    let mut trio = TestCluster::with(|id| RaftConfig { snapshot_every: 1000, ..config(id) });
     let leader = trio.leader();
     for _ in 0..3 {
         let op =
@@ -345,7 +345,7 @@ fn diverged_replica_stops() {
 
 #[test]
 fn newer_entry_needs_upgrade_and_stops_old_scheduler() {
-    let upgraded = |id| ReplicaConfig { max_version: ClusterVersion::TEST_NEXT, ..config(id) };
+    let upgraded = |id| RaftConfig { max_version: ClusterVersion::TEST_NEXT, ..config(id) };
     let mut trio = TestCluster::with(|id| if id == 3 { config(id) } else { upgraded(id) });
     trio.partitioned.insert(3);
     let leader = trio.leader();

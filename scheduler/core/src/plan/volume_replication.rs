@@ -5,8 +5,8 @@
 use super::{Plan, PlannerConfig};
 use crate::command::Op;
 use crate::place::{ClusterSnapshot, Horizon};
-use crate::replication::VolumeGroup;
 use crate::state::State;
+use crate::volume_replication::VolumeGroup;
 use dray_model::ids::NodeName;
 use dray_model::{Liveness, Node};
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Membership changes in Raft. A change is an ordinary command in a configuration entry. Once the state machine has
 //! applied or refused it, Raft's configuration is made to match the state.
 
-use super::{FatalError, Replica, SubmitError};
+use super::{FatalError, RaftReplica, SubmitError};
 use crate::command::{Command, Op};
 use crate::membership::{Members, MembershipChange};
 use raft::prelude::{ConfChange, ConfChangeType, ConfState};
@@ -25,7 +25,7 @@ pub(super) fn conf_change(members: &Members, id: u64) -> ConfChange {
     change
 }
 
-impl Replica {
+impl RaftReplica {
     /// Checks that the leader can propose `change` now. A leader that is to be removed hands over its leadership
     /// instead, so that the cluster doesn't wait for an election timeout.
     pub(super) fn prepare_change(&mut self, change: &MembershipChange) -> Result<(), SubmitError> {

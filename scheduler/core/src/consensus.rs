@@ -1,13 +1,13 @@
 //! A Raft voter: the Raft node and the state machine that its log drives.
 //!
-//! Sans-I/O: the caller (the host) does all disk and network I/O. The inputs are [`Replica::tick`],
-//! [`Replica::step`], [`Replica::propose`] and [`Replica::read_index`]. After any number of them, the host
-//! calls [`Replica::ready`] until it returns `None`, and performs each [`Effects`] in order: **persist, then
+//! Sans-I/O: the caller (the host) does all disk and network I/O. The inputs are [`RaftReplica::tick`],
+//! [`RaftReplica::step`], [`RaftReplica::propose`] and [`RaftReplica::read_index`]. After any number of them, the host
+//! calls [`RaftReplica::ready`] until it returns `None`, and performs each [`Effects`] in order: **persist, then
 //! send, then respond**. Only a leader's early messages may be sent before persisting. The replica's state
 //! already includes the effects, so it must not be read until the host has persisted them.
 //!
 //! Membership is stored in the log. An empty replica neither campaigns nor responds, so one that has lost its data
-//! never votes again. It founds a cluster with [`Replica::bootstrap`], or joins one with [`Replica::initialize`].
+//! never votes again. It founds a cluster with [`RaftReplica::bootstrap`], or joins one with [`RaftReplica::initialize`].
 
 mod appends;
 mod continuity;
@@ -28,7 +28,7 @@ pub use effects::{
 
 pub use errors::{FatalError, StartError, StepError, SubmitError, UnsupportedClusterVersion};
 pub use recovery::Backup;
-pub use setup::ReplicaConfig;
+pub use setup::RaftConfig;
 
 use crate::apply::{apply, apply_noop};
 use crate::codec;
@@ -51,10 +51,10 @@ use timeouts::{enforce_timeout, mix};
 const LOG_BYTES_MAX: u64 = 16 << 20;
 
 /// One member of the schedulers' Raft group, with its copy of the replicated state.
-pub struct Replica {
+pub struct RaftReplica {
     raw: RawNode<MemoryLog>,
     state: State,
-    config: ReplicaConfig,
+    config: RaftConfig,
     tickets: u64,
     /// The Raft term and the caller's request handle of each pending proposal, by log index.
     proposals: BTreeMap<u64, (u64, Ticket)>,
@@ -72,7 +72,7 @@ pub struct Replica {
     expected: Option<(u64, u64)>,
     /// Whether a Raft snapshot is being serialized in the background.
     drafting: bool,
-    /// What the next [`Replica::ready`] returns besides Raft's own work: a snapshot to write.
+    /// What the next [`RaftReplica::ready`] returns besides Raft's own work: a snapshot to write.
     pending: Effects,
     /// Raft ticks since the oldest log entry that was applied after the schedulers last compared their state
     /// hashes, or `None` if there is no such entry.
@@ -84,19 +84,19 @@ pub struct Replica {
     disputed: BTreeMap<u64, LogPosition>,
     /// The membership changes that the state machine has applied, and Raft hasn't yet.
     conf_changes: Vec<ConfChange>,
-    /// A fatal error detected while checking an incoming Raft message. The next [`Replica::ready`] returns
+    /// A fatal error detected while checking an incoming Raft message. The next [`RaftReplica::ready`] returns
     /// it.
     fatal: Option<FatalError>,
     logger: slog::Logger,
 }
 
-impl Replica {
+impl RaftReplica {
     /// Creates a Raft replica from its persisted data, which is empty on the first start.
     pub fn new(
-        config: ReplicaConfig,
+        config: RaftConfig,
         stored: Recovered,
         logger: &slog::Logger,
-    ) -> Result<Replica, StartError> {
+    ) -> Result<RaftReplica, StartError> {
         let snapshot = match &stored.snapshot {
             Some(bytes) => decode("snapshot", bytes)?,
             None => empty_snapshot(&config)?,
@@ -113,7 +113,7 @@ impl Replica {
         let mut raw = RawNode::new(&raft, log, logger)?;
         enforce_timeout(&mut raw, config.seed);
         let (proposals, confirmed, reads) = (BTreeMap::new(), Vec::new(), Vec::new());
-        Ok(Replica {
+        Ok(RaftReplica {
             raw,
             state,
             config,
@@ -144,7 +144,7 @@ impl Replica {
         Ok(self.raw.campaign()?)
     }
 
-    /// Starts an empty replica from a snapshot of a cluster that has added this process; see [`Replica::draft`]. The
+    /// Starts an empty replica from a snapshot of a cluster that has added this process; see [`RaftReplica::draft`]. The
     /// next [`Effects`] persist it.
     ///
     /// # Errors
@@ -161,7 +161,7 @@ impl Replica {
     /// Replaces the log with a snapshot that lists this process.
     fn restart_from(&mut self, snapshot: Vec<u8>) -> Result<(), StartError> {
         let stored = Recovered { snapshot: Some(snapshot.clone()), ..Recovered::default() };
-        let replica = Replica::new(self.config.clone(), stored, &self.logger)?;
+        let replica = RaftReplica::new(self.config.clone(), stored, &self.logger)?;
         if replica.state.members().current().get(&self.id()).is_none_or(|own| own.nonce != self.config.nonce)
         {
             return Err(StartError::NotAdded);
@@ -169,7 +169,7 @@ impl Replica {
 
         let persist = Persist { snapshot: Some(snapshot.into()), ..Persist::default() };
         let pending = Effects { persist, restored: true, ..Effects::default() };
-        *self = Replica { pending, tickets: self.tickets, ..replica };
+        *self = RaftReplica { pending, tickets: self.tickets, ..replica };
         Ok(())
     }
 
@@ -184,7 +184,7 @@ impl Replica {
         self.raw.raft.raft_log.committed
     }
 
-    pub fn config(&self) -> &ReplicaConfig {
+    pub fn config(&self) -> &RaftConfig {
         &self.config
     }
 
@@ -497,7 +497,7 @@ impl Replica {
     }
 
     /// Installs a Raft snapshot serialized from a [`SnapshotDraft`], and compacts the Raft log. Call
-    /// [`Replica::ready`] next.
+    /// [`RaftReplica::ready`] next.
     ///
     /// # Errors
     /// The snapshot differs from the leader's: the process must stop.
@@ -604,7 +604,7 @@ impl Replica {
 }
 
 /// Checks that this scheduler supports the given cluster version.
-fn check_version(config: &ReplicaConfig, version: ClusterVersion) -> Result<(), UnsupportedClusterVersion> {
+fn check_version(config: &RaftConfig, version: ClusterVersion) -> Result<(), UnsupportedClusterVersion> {
     let supported = config.max_version;
     if version > supported { Err(UnsupportedClusterVersion { current: version, supported }) } else { Ok(()) }
 }

@@ -12,7 +12,7 @@ use raft::prelude::Snapshot;
 use std::sync::Arc;
 
 /// A copy of the cluster state as of one Raft log entry, waiting to be serialized into a Raft snapshot.
-/// Serialize it on another thread, and pass the result to [`super::Replica::finish_snapshot`].
+/// Serialize it on another thread, and pass the result to [`super::RaftReplica::finish_snapshot`].
 #[derive(Debug)]
 pub struct SnapshotDraft {
     pub(super) tables: StateTables,
