@@ -3,14 +3,15 @@
 
 mod outage;
 mod session;
+pub(crate) mod shutdown;
 
 pub(crate) use outage::extend_leases;
 pub(crate) use session::run_sessions;
 
 use crate::contact::LeaderContact;
-use crate::deregistration::Deregistration;
 use crate::handle::NodeHandle;
 use crate::machine::{Machine, Shares};
+use crate::network::deregistration::Deregistration;
 use crate::node::StateStore;
 use crate::transfer::LiveProgress;
 use dray_agent_core::StatusReports;

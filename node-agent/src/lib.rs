@@ -14,86 +14,58 @@
 //! From the highest layer to the lowest:
 //!
 //! ```text
-//! leader            the session with the leading scheduler; lease extension while there is no leader
-//! shutdown          `--drain`: drains the node before its machine shuts down
-//! serve             the gRPC services that other agents and the schedulers call
-//! metrics           `/metrics` for Prometheus
-//! node              the node actor: reconciles the observed state with the assignment
-//! receive           migration target: receives, restores and resumes a container
-//! lifecycle         creates, starts, watches, stops and removes containers
-//! send              migration source: pre-copies, freezes and sends a container; also takes checkpoints
-//! floating_ips      routes floating IPs, and answers ARP for them
-//! conditions        probes the node's disk, network and shared paths
-//! probe             container health checks
-//! usage             measures the tasks' resource usage for the load balancer
-//! checkpoint        the checkpoint file format, and this node's checkpoint store
-//! images            this node's container images; registry pulls and pushes
-//! secrets           provides secrets and configs to containers
-//! volumes           deletes and replicates volumes
-//! dns               the DNS server for containers
-//! endpoints         resolves the IP addresses that local containers contact to the nodes that host them
-//! pending_imports   recent imports that may not be in the Raft log yet
-//! network_policy    programs the kernel's firewall, service IPs and published ports
-//! deregistration    takes a task out of service on all nodes before it is signaled
-//! catalog           this node's copy of the workload catalog
-//! instance          an instance's local resources: shim, files, logs, volumes
-//! transfer          the data streams of a migration
-//! contact           the last contact with a leader, and the resulting lease
-//! handle            the handle through which other modules talk to the node actor
-//! rpc               gRPC clients, response streams and error statuses
-//! machine           configuration, runtime, cgroups, image store, CRIU, network
-//! files             file operations whose errors name the file
-//! failpoint         fault injection for tests
-//! clock             a stopwatch for the steps of a migration
+//! leader      the session with the leading scheduler; lease extension while there is no leader
+//! serve       the gRPC services that other agents and the schedulers call
+//! monitoring  the node's conditions, the tasks' usage, and `/metrics`
+//! node        the node actor: reconciles the observed state with the assignment
+//! receive     migration target: receives, restores and resumes a container
+//! lifecycle   creates, starts, watches, stops and removes containers
+//! send        migration source: pre-copies, freezes and sends a container; also takes checkpoints
+//! probe       container health checks
+//! storage     images, volumes, checkpoint files and secrets
+//! network     the catalog, DNS, the firewall, service IPs and floating IPs
+//! instance    an instance's local resources: shim, files, logs, volumes
+//! transfer    the data streams of a migration
+//! contact     the last contact with a leader, and the resulting lease
+//! handle      the handle through which other modules talk to the node actor
+//! rpc         gRPC clients, response streams and error statuses
+//! machine     configuration, runtime, cgroups, image store, CRIU, network
+//! files       file operations whose errors name the file
 //! ```
 
-mod catalog;
-pub mod checkpoint;
-mod clock;
-mod conditions;
 mod contact;
-mod deregistration;
-mod dns;
-mod endpoints;
-mod failpoint;
 mod files;
-mod floating_ips;
 mod handle;
-mod images;
 mod instance;
 mod leader;
 mod lifecycle;
 mod machine;
-mod metrics;
-mod network_policy;
+mod monitoring;
+mod network;
 mod node;
-mod pending_imports;
 mod probe;
 mod receive;
 mod rpc;
-mod secrets;
 mod send;
 mod serve;
-mod shutdown;
+pub mod storage;
 mod transfer;
-mod usage;
-mod volumes;
 
 use anyhow::{Context as _, Result};
-use catalog::Catalog;
-use checkpoint::Checkpoints;
-use conditions::NodeConditions;
 use contact::LeaderContact;
 use dray_model::usage::UsageHistories;
-use floating_ips::FloatingIps;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use handle::NodeHandle;
-use images::Images;
 use leader::ReportSources;
 use lifecycle::Lifecycle;
 use machine::{Config, Machine};
-use network_policy::PolicyEnforcer;
+use monitoring::conditions::NodeConditions;
+use monitoring::usage;
+use network::catalog::Catalog;
+use network::floating_ips::FloatingIps;
+use network::policy::PolicyEnforcer;
+use network::{dns, endpoints};
 use node::{ActionContext, NodeActor};
 use probe::{ProbeLocks, Prober};
 use receive::MigrationTarget;
@@ -101,9 +73,12 @@ use send::MigrationSource;
 use serve::AgentService;
 use std::path::PathBuf;
 use std::sync::Arc;
+use storage::checkpoint::Checkpoints;
+use storage::images::Images;
+use storage::volumes::VolumeService;
+use storage::{checkpoint, images};
 use tokio::sync::watch;
 use transfer::Transfers;
-use volumes::VolumeService;
 
 /// The node agent of a Dray cluster.
 #[derive(Debug, clap::Parser)]
@@ -143,7 +118,7 @@ pub fn run(options: &Options) -> Result<()> {
         .build()
         .context("failed to start the async runtime")?;
     let ended = if options.drain {
-        runtime.block_on(shutdown::drain(&config))
+        runtime.block_on(leader::shutdown::drain(&config))
     } else {
         runtime.block_on(serve(config))
     };

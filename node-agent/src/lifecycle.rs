@@ -33,12 +33,12 @@ pub(crate) use watch::{exit_info, model_exit, watch, watch_after};
 
 use crate::contact::LeaderContact;
 use crate::handle::NodeHandle;
-use crate::images::Images;
 use crate::instance::InstanceMap;
 use crate::machine::Machine;
-use crate::network_policy::PolicyEnforcer;
-use crate::secrets::Secrets;
+use crate::network::policy::PolicyEnforcer;
 use crate::send::MigrationSource;
+use crate::storage::images::Images;
+use crate::storage::secrets::Secrets;
 use anyhow::{Context as _, Result};
 use dray_model::ids::InstanceId;
 use std::sync::Arc;

@@ -5,6 +5,7 @@
 mod config;
 mod criu;
 mod devices;
+pub(crate) mod failpoint;
 mod format;
 mod hardware;
 mod ids;
@@ -19,7 +20,6 @@ pub(crate) use criu::untested_criu_warning;
 pub(crate) use devices::{ANONYMOUS_MINORS, any_loop_minor, kernel_id};
 pub(crate) use shares::{Shares, mounted_share, share_seen_by, watch_shares};
 
-use crate::failpoint;
 use crate::files::PathContext as _;
 use anyhow::{Context as _, Result, anyhow};
 use dray_image::ImageStore;

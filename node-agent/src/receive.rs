@@ -34,10 +34,10 @@ pub(crate) use migration::receive;
 pub(crate) use release::release;
 pub(crate) use requirements::{UnmetRequirement, check_requirements, stored_volume_bytes};
 
-use crate::checkpoint::Checkpoints;
 use crate::handle::NodeHandle;
 use crate::lifecycle::Lifecycle;
 use crate::machine::Machine;
+use crate::storage::checkpoint::Checkpoints;
 use crate::transfer::Transfers;
 use budget::MemoryBudget;
 use page_streams::PageStreams;

@@ -49,10 +49,10 @@ pub(crate) use to_checkpoint::take_checkpoint;
 pub(crate) use transient::EXEC_GRACE;
 pub(crate) use version::choose as choose_version;
 
-use crate::checkpoint::Checkpoints;
 use crate::handle::NodeHandle;
 use crate::instance::InstanceMap;
 use crate::machine::Machine;
+use crate::storage::checkpoint::Checkpoints;
 use crate::transfer::{Pacer, Transfers};
 use frozen::FrozenContainer;
 use history::MigrationHistory;

@@ -15,6 +15,7 @@
 //! [`ARCHIVE_QUEUE_CAPACITY`] per open archive, plus the stream's window.
 
 mod archive;
+pub(crate) mod clock;
 mod coding;
 mod memfds;
 mod outbox;

@@ -46,13 +46,15 @@ mod watch;
 mod workloads;
 mod write;
 
-use crate::agents::AgentChannels;
-use crate::audit::AuditLog;
-use crate::auth::nodes_only;
-use crate::caller::Caller;
+pub use pulls::ImagePuller;
+
+use crate::access::audit::AuditLog;
+use crate::access::auth::nodes_only;
+use crate::access::caller::Caller;
+use crate::access::share::Turn;
 use crate::cluster::Cluster;
-use crate::share::Turn;
-use crate::transfers::ProgressTracker;
+use crate::nodes::agents::AgentChannels;
+use crate::nodes::transfers::ProgressTracker;
 use access::PerUser;
 use dray_pki::tls::Credentials;
 use dray_proto::internal::access_service_server::AccessServiceServer;
@@ -179,7 +181,7 @@ impl Api {
         Ok(())
     }
 
-    /// Waits for the caller's turn; see [`crate::share`].
+    /// Waits for the caller's turn; see [`crate::access::share`].
     async fn turn(&self) -> Option<Turn> {
         self.caller.as_ref()?.turn(Duration::ZERO).await
     }

@@ -1,26 +1,26 @@
 //! Startup, wiring and graceful shutdown of the scheduler daemon.
 
-use crate::agents::AgentChannels;
+use crate::access::audit::AuditLog;
 use crate::api::Api;
-use crate::audit::AuditLog;
-use crate::backups::Backups;
-use crate::cluster::Cluster;
+use crate::cluster::vault::Vault;
+use crate::cluster::{Cluster, health, membership, state_backup, trust};
 use crate::config::Config;
-use crate::endpoints::EndpointsService;
-use crate::ingress::IngressController;
-use crate::leader::Leader;
-use crate::maintenance::MaintenanceController;
+use crate::controllers::backups::Backups;
+use crate::controllers::ingress::IngressController;
+use crate::controllers::leader::Leader;
+use crate::controllers::maintenance::MaintenanceController;
+use crate::internal_api::endpoints::EndpointsService;
 use crate::metrics::Exporter;
+use crate::nodes::agents::AgentChannels;
+use crate::nodes::session_registry::SessionRegistry;
+use crate::nodes::transfers::{self, ProgressTracker};
+use crate::nodes::{notifier, upgrade};
 use crate::raft::error::ReadError;
 use crate::raft::host::{self, HostError};
 use crate::raft::log::RaftLog;
 use crate::raft::peers::Peers;
 use crate::server::Services;
-use crate::session_registry::SessionRegistry;
 use crate::telemetry::raft_logger;
-use crate::transfers::{self, ProgressTracker};
-use crate::vault::Vault;
-use crate::{health, membership, notifier, state_backup, trust, upgrade};
 use anyhow::{Context, Result, anyhow};
 use dray_pki::tls::Credentials;
 use dray_scheduler_core::{RaftReplica, consensus};

@@ -4,12 +4,18 @@
 //! A write rejected by a non-leader was never proposed, so it is always retried. A write with an unknown
 //! outcome is retried too, because its request ID deduplicates it.
 
+pub mod health;
+pub mod membership;
+pub mod state_backup;
+pub mod trust;
+pub mod vault;
+
+use crate::cluster::vault::Vault;
 use crate::config::{Config, Timing};
 use crate::raft::error::{ProposeError, ReadError};
 use crate::raft::host::RaftHandle;
 use crate::raft::peers::Peers;
 use crate::raft::submit::{ATTEMPT_TIMEOUT, Submitter};
-use crate::vault::Vault;
 use dray_model::{LogMismatch, NodeName};
 use dray_proto::internal::raft_service_client::RaftServiceClient;
 use dray_proto::internal::{RaftStatusRequest, VoterStatus};

@@ -3,8 +3,8 @@
 use anyhow::Context as _;
 use clap::Parser;
 use dray_scheduler::app;
+use dray_scheduler::cluster::membership::Removed;
 use dray_scheduler::config::Config;
-use dray_scheduler::membership::Removed;
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use std::path::PathBuf;
 use std::process::ExitCode;

@@ -4,8 +4,8 @@ mod cluster;
 mod targets;
 
 use crate::cluster::Cluster;
+use crate::cluster::state_backup;
 use crate::config::StateBackup;
-use crate::state_backup;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;

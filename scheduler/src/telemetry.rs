@@ -1,5 +1,7 @@
 //! Bridges the `raft` crate's logs to `tracing`.
 
+pub mod instruments;
+
 use slog::{Drain, Filter, Logger, Record};
 use tracing_slog::TracingSlogDrain;
 

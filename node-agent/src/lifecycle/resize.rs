@@ -5,7 +5,7 @@ use super::bundle::limits;
 use crate::instance::{InstanceContainer, grow_in_use};
 use crate::machine::Machine;
 use crate::send::is_throttled;
-use crate::volumes::is_in_transfer;
+use crate::storage::volumes::is_in_transfer;
 use anyhow::Result;
 use dray_agent_core::{InstanceEvent, has_same_resources};
 use dray_model::assignment::TaskAssignment;

@@ -10,12 +10,12 @@ use super::network::{connect, init_of};
 use super::remove::{Retention, clear};
 use super::restart::{restart_main, surviving_sidecar};
 use super::{Lifecycle, watch_after};
-use crate::floating_ips;
-use crate::images;
 use crate::instance::{
     InstanceContainer, VolumeContents, criu_logs, dump_dir, recreate_dir, runtime_id, write_container_list,
 };
 use crate::machine::{Machine, blocking, searchable_dir};
+use crate::network::floating_ips;
+use crate::storage::images;
 use anyhow::{Context as _, Result, ensure};
 use dray_migration::restore::TcpRestoreMode;
 use dray_migration::verify::VerifyMode;

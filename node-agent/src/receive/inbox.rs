@@ -14,10 +14,10 @@ use super::requirements::check_grown_memory;
 use super::store::{PageWriter, StoreCommand};
 use super::unpack::{ArchiveDestination, IncomingTask, UnpackedArchive, unpack_round};
 use super::{MigrationTarget, contents};
-use crate::clock::Stopwatch;
 use crate::instance::trees;
 use crate::machine::Machine;
 use crate::rpc::{ResponseSender, chunk_writer};
+use crate::transfer::clock::Stopwatch;
 use crate::transfer::{
     ARCHIVE_QUEUE_CAPACITY, Archive, ArchivePart, ArchiveReader, PageCache, TaskMetadata, TreeChecksums,
     payload,

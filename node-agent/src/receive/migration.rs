@@ -17,11 +17,11 @@ use super::restore::PreparedRestore;
 use super::stream::{SourceFailed, read_start, receive_all, respond};
 use super::unpack::IncomingTask;
 use super::warm_up::warm_up_after_commit;
-use crate::clock::Stopwatch;
 use crate::handle::{IncomingMigration, NodeMessage};
 use crate::instance::TaskDemand;
 use crate::machine::Machine;
 use crate::rpc::{ResponseSender, ResponseStream};
+use crate::transfer::clock::Stopwatch;
 use crate::transfer::versions;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use dray_agent_core::InstanceEvent;
@@ -175,7 +175,7 @@ async fn receive_and_restore(
     warm_up_after_commit(target, &incoming.migration, std::mem::take(&mut received.page_cache));
     ready.restore(received, &mut clock).await?;
     target.machine.failpoint("target-restored").await?;
-    let take_over = crate::floating_ips::take_over(&target.machine, &incoming.migration);
+    let take_over = crate::network::floating_ips::take_over(&target.machine, &incoming.migration);
     clock.split("verify", tokio::try_join!(ready.ensure_held(), take_over)?.0);
     Ok(clock.steps)
 }

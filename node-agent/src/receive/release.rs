@@ -1,12 +1,12 @@
 //! Resumes a restored container once this node owns the task.
 
 use super::MigrationTarget;
-use crate::clock::step;
 use crate::instance::{
     active_containers, find, live, remove_dump, restore_cpu_limits, restore_io_limits, restore_limits, trees,
 };
 use crate::lifecycle::{self, PacketBuffers};
 use crate::machine::Machine;
+use crate::transfer::clock::step;
 use anyhow::{Context as _, Result, bail};
 use dray_agent_core::InstanceEvent;
 use dray_linux::clock::unix_us;

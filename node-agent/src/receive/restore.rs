@@ -3,7 +3,6 @@
 use super::MigrationTarget;
 use super::fetch::fetch;
 use super::inbox::ReceivedTask;
-use crate::clock::Stopwatch;
 use crate::instance::{
     FreezePriority, InstanceContainer, active_containers, continue_totals, list_containers, live,
 };
@@ -13,6 +12,7 @@ use crate::lifecycle::{
 use crate::machine::{Machine, blocking};
 use crate::probe::{save_health, task_health};
 use crate::transfer::TaskMetadata;
+use crate::transfer::clock::Stopwatch;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use dray_agent_core::InstanceEvent;
 use dray_agent_core::counters::Totals;

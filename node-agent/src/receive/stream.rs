@@ -3,8 +3,8 @@
 use super::inbox::{Inbox, ReceivedTask};
 use super::restore::PreparedRestore;
 use super::store::StoreCommand;
-use crate::clock::Stopwatch;
 use crate::rpc::ResponseSender;
+use crate::transfer::clock::Stopwatch;
 use crate::transfer::{METADATA_ARCHIVE, PRE_RESTORE_ARCHIVE};
 use anyhow::{Context as _, Result, anyhow, bail};
 use dray_linux::clock::unix_us;

@@ -1,6 +1,6 @@
 //! Reports the progress of an outgoing migration.
 
-use crate::clock::micros;
+use crate::transfer::clock::micros;
 use crate::transfer::{LiveProgress, Outbox, Transfers};
 use dray_agent_core::converge::PrecopyDecision;
 use dray_model::ids::MigrationId;

@@ -3,9 +3,9 @@
 
 use super::task::DumpCandidate;
 use super::{MigrationSource, version};
-use crate::clock::offset_us;
 use crate::machine::Machine;
 use crate::rpc::{self, ResponseSender};
+use crate::transfer::clock::offset_us;
 use crate::transfer::{Outbox, OutboxItem, Pacer};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;

@@ -4,12 +4,12 @@
 //! directory. The quota is restored from that file at the end of pre-copy, after a failed migration, or by a
 //! restarted agent.
 
-use crate::clock::micros;
 use crate::files::{PathContext as _, read_json, write_json};
 use crate::instance::{
     ContainerName, InstanceContainer, active_containers, restore_io_limits, restore_limits,
 };
 use crate::machine::Machine;
+use crate::transfer::clock::micros;
 use anyhow::{Context as _, Result};
 use dray_model::ids::InstanceId;
 use dray_runtime::{Cgroup, CpuQuota};

@@ -6,13 +6,13 @@ use super::migration::{
 use super::stream::{CheckpointMessages, MigrationStream};
 use super::task::DumpCandidate;
 use super::{MigrationSource, thaw};
-use crate::checkpoint::{
+use crate::machine::blocking;
+use crate::rpc::{self, ResponseSender};
+use crate::storage::checkpoint::{
     CheckpointChain, CheckpointHeader, CheckpointStore, CheckpointTrailer, CheckpointWriter, describe,
     ensure_chain, refresh,
 };
-use crate::clock::micros;
-use crate::machine::blocking;
-use crate::rpc::{self, ResponseSender};
+use crate::transfer::clock::micros;
 use anyhow::{Context as _, Result, anyhow, bail};
 use dray_agent_core::InstanceEvent;
 use dray_linux::clock::unix_us;

@@ -1,11 +1,11 @@
 //! Serves checkpoint files to other nodes, and exports and imports them for users. An exported or imported
 //! file is always one full checkpoint, never an incremental one.
 
-use crate::checkpoint::{
-    CheckpointChain, CheckpointHeader, CheckpointWriter, Checkpoints, create, describe, ensure_chain, refresh,
-};
 use crate::files::PathContext as _;
 use crate::rpc::{self, ResponseSender, ResponseStream, chunk_writer, stream_from_thread};
+use crate::storage::checkpoint::{
+    CheckpointChain, CheckpointHeader, CheckpointWriter, Checkpoints, create, describe, ensure_chain, refresh,
+};
 use anyhow::{Context as _, Result, ensure};
 use dray_model::NodeName;
 use dray_model::ids::CheckpointName;

@@ -10,8 +10,8 @@
 //! The size of the final pre-copy round is unknown in advance, so a pre-copy migration's freeze can take
 //! longer than estimated.
 
-use crate::clock::micros;
 use crate::send::PastCosts;
+use crate::transfer::clock::micros;
 use dray_agent_core::converge::ASSUMED_BANDWIDTH;
 use dray_agent_core::rate::time;
 use dray_migration::preflight::PreflightReport;

@@ -1,8 +1,8 @@
 //! Imports container images uploaded by users.
 
-use crate::images::{self, Images};
 use crate::machine::{Machine, blocking};
 use crate::rpc;
+use crate::storage::images::{self, Images};
 use anyhow::{Context as _, Result, ensure};
 use dray_image::{ImageConfig, ImageReference, ImportError, ImportOptions, ImportedImage};
 use dray_proto::internal::{StoredImage, StoredImages};

@@ -2,9 +2,9 @@
 //! operations for the schedulers.
 
 use super::{AgentService, RpcResult, require_node, require_scheduler};
-use crate::images::{self, ProgressTracker, registry};
 use crate::machine::Machine;
 use crate::rpc::{self, CHUNK_BYTES, ResponseStream, chunk_writer, stream_from_thread};
+use crate::storage::images::{self, ProgressTracker, registry};
 use anyhow::{Result, ensure};
 use dray_image::{Digest, ImageReference};
 use dray_proto::internal::node_image_event::Event;

@@ -3,7 +3,7 @@
 use super::archive::Archive;
 use super::coding::{self, Pages};
 use super::{ArchiveWriter, ENCODER_QUEUE_CAPACITY, PRE_RESTORE_ARCHIVE, STREAM_QUEUE_CAPACITY};
-use crate::clock::micros;
+use crate::transfer::clock::micros;
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use dray_agent_core::compression::AdaptiveCompression;

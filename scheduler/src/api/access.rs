@@ -5,9 +5,9 @@
 //! authorizes each operation, so only a handler that does neither needs to call [`Api::authorize`].
 
 use super::Api;
-use crate::auth::denied;
-use crate::caller::{AUDIT_TEXT_BYTES_MAX, Caller};
-use crate::share::WRITE_COST;
+use crate::access::auth::denied;
+use crate::access::caller::{AUDIT_TEXT_BYTES_MAX, Caller};
+use crate::access::share::WRITE_COST;
 use dray_api::access::Right;
 use dray_model::event::shorten;
 use dray_model::namespace;

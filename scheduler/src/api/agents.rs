@@ -3,10 +3,10 @@
 use super::Api;
 use super::error::{refusal_status, relayed};
 use super::stream::{ResponseStream, produce, relay};
-use crate::agents::{AGENT_MESSAGE_BYTES_MAX, AgentChannels, peer};
-use crate::caller::Caller;
+use crate::access::caller::Caller;
+use crate::access::share::AGENT_CALL_COST;
 use crate::cluster::RpcResult;
-use crate::share::AGENT_CALL_COST;
+use crate::nodes::agents::{AGENT_MESSAGE_BYTES_MAX, AgentChannels, peer};
 use dray_model::ids::{NodeName, TaskId};
 use dray_proto::internal::node_container_service_client::NodeContainerServiceClient;
 use dray_proto::internal::peer_service_client::PeerServiceClient;

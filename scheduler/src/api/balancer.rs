@@ -5,7 +5,7 @@ use super::kind::text;
 use super::migrations::render_blocked;
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
-use crate::usage::{self, UsageDetail, with_metrics};
+use crate::nodes::usage::{self, UsageDetail, with_metrics};
 use dray_model::resources::ResourceAmounts;
 use dray_model::usage::{UsageHistory, millis};
 use dray_model::{NodeName, TaskId, WorkloadName};

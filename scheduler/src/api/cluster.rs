@@ -4,7 +4,7 @@ use super::error::parse_field;
 use super::stream::ResponseStream;
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
-use crate::trust::rotation_blocker;
+use crate::cluster::trust::rotation_blocker;
 use dray_proto::internal::VoterStatus;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;

@@ -6,7 +6,7 @@
 
 use super::Api;
 use super::error::check_violations;
-use crate::share::AGENT_CALL_COST;
+use crate::access::share::AGENT_CALL_COST;
 use dray_model::ids::{NodeName, WorkloadName};
 use dray_model::spec::{Container, Template};
 use dray_model::validate::Violation;

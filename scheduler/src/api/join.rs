@@ -4,7 +4,7 @@ use super::error::{invalid, parse_field, refusal_status};
 use super::trust::addresses;
 use super::{Api, SHORT_REQUEST_BYTES_MAX, WriteOptions};
 use crate::cluster::RpcResult;
-use crate::trust::Renewer;
+use crate::cluster::trust::Renewer;
 use dray_model::NodeName;
 use dray_pki::authority::requested_key;
 use dray_pki::join::identify;

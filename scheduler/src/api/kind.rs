@@ -5,7 +5,7 @@
 
 use super::error::{invalid, parse_field};
 use super::{Api, WriteOptions};
-use crate::auth::denied;
+use crate::access::auth::denied;
 use crate::cluster::{RpcResult, STALENESS_MAX};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;

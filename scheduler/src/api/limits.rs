@@ -2,7 +2,7 @@
 
 use super::REQUEST_BYTES_MAX;
 use super::error::invalid;
-use crate::caller::Caller;
+use crate::access::caller::Caller;
 use axum::body::to_bytes;
 use axum::extract::Request;
 use axum::response::Response;

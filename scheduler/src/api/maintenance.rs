@@ -2,8 +2,9 @@
 
 use super::error::{invalid, parse_field, refusal_status};
 use super::{Api, WriteOptions};
+use crate::access::auth;
 use crate::cluster::RpcResult;
-use crate::{auth, usage};
+use crate::nodes::usage;
 use dray_model::maintenance::{MachineCommand, Maintenance, MaintenanceSpec, MaintenanceStep};
 use dray_model::selector::Selector;
 use dray_proto::internal::shutdown_service_server::ShutdownService;

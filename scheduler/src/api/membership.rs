@@ -2,8 +2,8 @@
 
 use super::error::parse_field;
 use super::{Api, WriteOptions};
+use crate::cluster::membership::{is_removal, timing_difference};
 use crate::cluster::upgrade_blocker;
-use crate::membership::{is_removal, timing_difference};
 use crate::raft::error::ReadError;
 use dray_pki::connect::ExpectedPeer;
 use dray_proto::internal::raft_service_client::RaftServiceClient;

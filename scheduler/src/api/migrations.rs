@@ -5,7 +5,7 @@ use super::kind::{Field, Kind, View, created, reads, render_conditions, spelled,
 use super::workloads::labels_of;
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
-use crate::usage;
+use crate::nodes::usage;
 use dray_api::spec::read_overrides;
 use dray_model::Migration;
 use dray_model::ids::{MigrationId, NodeName, TaskId};

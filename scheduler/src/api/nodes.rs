@@ -5,7 +5,7 @@ use super::kind::{Field, Kind, View, created, if_match, reads, render_conditions
 use super::migrations::render_blocked;
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
-use crate::usage::{self, UsageDetail, with_metrics};
+use crate::nodes::usage::{self, UsageDetail, with_metrics};
 use dray_api::Object;
 use dray_model::Node;
 use dray_model::ids::{NodeName, TaskId};

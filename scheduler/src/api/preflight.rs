@@ -44,8 +44,11 @@ impl Api {
         let migration_request =
             MigrationRequest { task: &task, target: target.as_ref(), overrides: &overrides };
         // As in `migrate`, usage metrics help to choose a target but never override the user's choice.
-        let loads =
-            if target.is_none() { crate::usage::loads(&self.cluster).await } else { Default::default() };
+        let loads = if target.is_none() {
+            crate::nodes::usage::loads(&self.cluster).await
+        } else {
+            Default::default()
+        };
         match self
             .read(|state| prepare_preflight(&ClusterSnapshot::with_loads(state, &loads), migration_request))
             .await?

@@ -10,7 +10,6 @@ use super::images::{ImageAgent, receivers};
 use super::registries::mirrors;
 use super::stream::{ResponseStream, Sender};
 use crate::cluster::RpcResult;
-use crate::prepull::ImagePuller;
 use dray_model::ids::NodeName;
 use dray_model::image::{Image, PullPolicy, normalized, repository, split_host};
 use dray_model::secret::{SecretId, SecretKind};
@@ -21,6 +20,7 @@ use dray_proto::{internal, v1 as wire};
 use dray_scheduler_core::State;
 use dray_scheduler_core::apply::check_artifact_room;
 use failover::Client;
+use futures::future::BoxFuture;
 use futures::{TryFutureExt, TryStreamExt, stream};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -31,6 +31,11 @@ use wire::image_event::Event;
 
 /// Maximum number of other nodes to ask for a container image layer before falling back to the registry.
 const LAYER_PEERS_MAX: usize = 8;
+
+/// A callback that pulls a container image into the cluster, optionally for the tenants of a namespace. The
+/// error is a message for the user.
+pub type ImagePuller =
+    Arc<dyn Fn(String, Option<String>) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
 /// Lets a namespace's tenants pull one image at a time, so that each is counted before the next is admitted.
 #[derive(Debug, Clone, Default)]

@@ -3,10 +3,10 @@
 use super::Api;
 use super::error::invalid;
 use super::stream::ResponseStream;
-use crate::auth::denied;
-use crate::auth::user::Credential;
+use crate::access::auth::denied;
+use crate::access::auth::user::Credential;
+use crate::cluster::state_backup;
 use crate::raft::error::{InitializeError, ReadError};
-use crate::state_backup;
 use bytes::Bytes;
 use dray_model::Node;
 use dray_model::{ClusterId, LogMismatch};

@@ -5,7 +5,7 @@ use super::apply::ApplyOptions;
 use super::error::{refusal_status, required};
 use super::kind::{Kind, View, created, reads};
 use super::{Api, WriteOptions};
-use crate::auth;
+use crate::access::auth;
 use crate::cluster::RpcResult;
 use dray_api::manifest::Definition;
 use dray_model::image::registry_name;

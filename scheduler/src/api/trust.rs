@@ -2,7 +2,7 @@
 
 use super::error::{check_violations, invalid, parse_field, parse_optional, refusal_status};
 use super::{Api, WriteOptions};
-use crate::auth::user::Credential;
+use crate::access::auth::user::Credential;
 use crate::cluster::RpcResult;
 use dray_model::NodeName;
 use dray_model::validate::label_violations;

@@ -9,8 +9,8 @@ use tonic::Status;
 use super::Api;
 use super::access::objects_of;
 use super::error::{invalid, refusal_status};
+use crate::access::share::{MIB_COST, WRITE_COST, cost_of_bytes};
 use crate::raft::error::ProposeError;
-use crate::share::{MIB_COST, WRITE_COST, cost_of_bytes};
 
 /// Maximum size of a request ID, which every scheduler remembers.
 const REQUEST_ID_BYTES_MAX: usize = 128;

@@ -15,7 +15,7 @@ use super::peers::Peers;
 use super::ring::ChangeRing;
 use super::snapshot_file::StagedSnapshot;
 use super::transport::{LinkEvent, Transport};
-use crate::instruments::Instruments;
+use crate::telemetry::instruments::Instruments;
 use dray_linux::clock::unix_ms;
 use dray_model::ClusterId;
 use dray_scheduler_core::consensus::{

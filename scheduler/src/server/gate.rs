@@ -5,15 +5,17 @@
 //! ```
 
 use super::connections::Origin;
+use crate::access::audit::{AuditLog, Entry, Quota};
+use crate::access::auth::denied;
+use crate::access::auth::user::Credential;
+use crate::access::caller::{Caller, Claim};
+use crate::access::share::{
+    CALL_COST, FILE_CALL_COST, MIB_COST, REST_MIB_COST, Share, Shares, cost_of_bytes,
+};
 use crate::api::REQUEST_BYTES_MAX;
-use crate::audit::{AuditLog, Entry, Quota};
-use crate::auth::denied;
-use crate::auth::user::Credential;
-use crate::caller::{Caller, Claim};
 use crate::cluster::Cluster;
 use crate::metrics;
 use crate::raft::error::ReadError;
-use crate::share::{CALL_COST, FILE_CALL_COST, MIB_COST, REST_MIB_COST, Share, Shares, cost_of_bytes};
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Request, State};

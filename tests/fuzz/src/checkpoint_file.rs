@@ -4,7 +4,7 @@
 
 use crate::{parts, scratch};
 use anyhow::Result;
-use dray_node_agent::checkpoint::{CheckpointChain, CheckpointWriter};
+use dray_node_agent::storage::checkpoint::{CheckpointChain, CheckpointWriter};
 use dray_proto::internal::migrate_request::Message;
 use dray_proto::internal::{
     BlockRun, CheckpointEntry, CheckpointIndex, MigrateChunk, MigratePages, MigrateRequest,

@@ -4,12 +4,12 @@
 //! A committed image inherits nothing from the task's manifest, so no environment variable, secret or not,
 //! ends up in it.
 
-use crate::images;
 use crate::machine::Machine;
 use crate::rpc;
 use crate::serve::AgentService;
 use crate::serve::image::{describe, parse_reference};
 use crate::serve::selected::SelectedContainer;
+use crate::storage::images;
 use anyhow::{Context as _, Result};
 use dray_archive::{ChangeKind, WritableLayer};
 use dray_image::{CommitOptions, ImageReference};

@@ -8,10 +8,10 @@
 
 mod hook;
 
-use crate::catalog::Catalog;
 use crate::contact::LeaderContact;
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
+use crate::network::catalog::Catalog;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use dray_model::assignment::{MigrationAssignment, TaskAssignment};
 use dray_model::floating_ip::FloatingIp;

@@ -20,10 +20,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::catalog::Catalog;
 use crate::contact::LeaderContact;
 use crate::handle::NodeHandle;
 use crate::machine::{Machine, blocking};
+use crate::network::catalog::Catalog;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// A probe must fail this often in a row, which takes longer than the agent's own repairs.

@@ -8,10 +8,10 @@
 mod connections;
 mod rules;
 
-use crate::catalog::Catalog;
-use crate::deregistration::Deregistration;
 use crate::handle::NodeHandle;
 use crate::machine::{Encryption, Machine};
+use crate::network::catalog::Catalog;
+use crate::network::deregistration::Deregistration;
 use anyhow::{Context as _, Result, anyhow, bail};
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::catalog;

@@ -8,8 +8,8 @@
 //! A node that misses a rotation recognizes the schedulers by their cross-signed CA, and they recognize its key.
 
 use crate::cluster::Cluster;
+use crate::cluster::vault::Vault;
 use crate::config::Config;
-use crate::vault::Vault;
 use anyhow::Context as _;
 use dray_pki::authority::CertificateSubject;
 use dray_pki::tls::{Certificate, Credentials, Peer, PublicKey};

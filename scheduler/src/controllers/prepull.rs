@@ -3,14 +3,13 @@
 //! The planner keeps proposing a due run until it starts, so only the pull in progress needs tracking, in
 //! memory. A new leader pulls again.
 
+use crate::api::ImagePuller;
 use dray_model::ids::WorkloadName;
 use dray_model::image::PullPolicy;
 use dray_scheduler_core::plan::PlanStep;
 use dray_scheduler_core::{Op, State};
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
@@ -20,11 +19,6 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Maximum age of the result of pulling a cron job's container images. An older result belongs to a run that
 /// has since been skipped.
 const RESULT_AGE_MAX: Duration = Duration::from_secs(10);
-
-/// A callback that pulls a container image into the cluster, optionally for the tenants of a namespace. The
-/// error is a message for the user.
-pub type ImagePuller =
-    Arc<dyn Fn(String, Option<String>) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
 /// The completion time and result of pulling the container images for one cron job run.
 type PullOutcome = (Instant, Result<(), String>);

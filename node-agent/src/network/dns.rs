@@ -12,9 +12,9 @@
 mod answer;
 mod forward;
 
-use crate::catalog::Catalog;
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
+use crate::network::catalog::Catalog;
 use answer::{Answer, ClusterRanges, answer, answer_alias};
 use anyhow::{Context as _, Result, anyhow};
 use dray_model::namespace;

@@ -23,7 +23,7 @@ const MESSAGE_BYTES_MAX: usize = 2000;
 pub struct MaintenanceController {
     pub cluster: Cluster,
     pub api: Api,
-    pub agents: crate::agents::AgentChannels,
+    pub agents: crate::nodes::agents::AgentChannels,
 }
 
 impl MaintenanceController {

@@ -13,8 +13,8 @@ mod catalog;
 mod map;
 mod subscribers;
 
+use crate::access::auth;
 use crate::api::error::refusal_status;
-use crate::auth;
 use crate::cluster::{Cluster, RpcResult, STALENESS_MAX};
 use crate::raft::error::ReadError;
 use catalog::Catalog;

@@ -4,7 +4,7 @@
 //! An unreachable scheduler, or a ready node that hasn't reattached, blocks the upgrade.
 
 use crate::cluster::{Cluster, upgrade_blocker};
-use crate::session_registry::SessionRegistry;
+use crate::nodes::session_registry::SessionRegistry;
 use dray_model::NodeName;
 use dray_proto::status::Reason;
 use dray_scheduler_core::{ClusterVersion, Op, State};

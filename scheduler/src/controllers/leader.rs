@@ -5,13 +5,14 @@
 //! waiting --elected, confirmed by a quorum, admission open--> leading --deposed, or on hold--> waiting
 //! ```
 
-use crate::agents::AgentChannels;
+use crate::api::ImagePuller;
 use crate::cluster::Cluster;
-use crate::prepull::{ImagePuller, Prepulls};
+use crate::controllers::prepull::Prepulls;
+use crate::nodes::agents::AgentChannels;
+use crate::nodes::session_registry::SessionRegistry;
+use crate::nodes::transfers::ProgressTracker;
 use crate::raft::error::ProposeError;
 use crate::raft::host::RaftStatus;
-use crate::session_registry::SessionRegistry;
-use crate::transfers::ProgressTracker;
 use dray_model::ids::{NodeName, TaskId};
 use dray_proto::v1::LogsRequest;
 use dray_scheduler_core::assignment::CheckpointAssignments;

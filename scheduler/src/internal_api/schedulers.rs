@@ -1,12 +1,12 @@
 //! The `Raft` gRPC service, which schedulers call on each other.
 
-use crate::audit::AuditLog;
-use crate::auth;
+use crate::access::audit::AuditLog;
+use crate::access::auth;
+use crate::cluster::membership::removal;
 use crate::cluster::{Cluster, RpcResult};
-use crate::membership::removal;
+use crate::nodes::transfers::{ProgressTracker, stream_to_follower};
 use crate::raft::host::RaftHandle;
 use crate::raft::submit;
-use crate::transfers::{ProgressTracker, stream_to_follower};
 use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
 use dray_proto::internal::raft_service_server::{self, RaftServiceServer};
 use dray_proto::internal::{
@@ -96,7 +96,7 @@ impl raft_service_server::RaftService for RaftService {
 
     async fn usage(&self, request: Request<UsageRequest>) -> RpcResult<Self::UsageStream> {
         self.require_member(&request)?;
-        let known = crate::usage::usage_response(&self.cluster, request.into_inner());
+        let known = crate::nodes::usage::usage_response(&self.cluster, request.into_inner());
         Ok(Response::new(tokio_stream::iter(known.into_iter().map(Ok).collect::<Vec<_>>())))
     }
 

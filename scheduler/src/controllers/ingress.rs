@@ -12,8 +12,8 @@ mod caddy;
 mod certificates;
 mod routes;
 
-use crate::agents::AgentChannels;
 use crate::cluster::Cluster;
+use crate::nodes::agents::AgentChannels;
 use anyhow::{Context as _, Result, bail, ensure};
 use caddy::{Caddy, VALIDATED_PEM};
 use dray_model::event::EventLevel;

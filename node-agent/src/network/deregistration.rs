@@ -7,8 +7,8 @@
 //!
 //! Nodes report only while the catalog has a stopping task, and only a node that waits asks the leader.
 
-use crate::catalog::Catalog;
 use crate::handle::publish;
+use crate::network::catalog::Catalog;
 use dray_model::catalog;
 use dray_model::ids::TaskId;
 use dray_model::ingress::TASKS_REFRESH_INTERVAL;

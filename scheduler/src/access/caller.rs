@@ -4,11 +4,11 @@
 //! barrier. Every write waits for that, or has the log check that its user is unchanged. So nothing is changed by a call
 //! that starts after a revocation.
 
-use crate::audit::{AuditLog, Entry, Quota};
-use crate::auth::denied;
-use crate::auth::user::{Credential, Identity};
+use crate::access::audit::{AuditLog, Entry, Quota};
+use crate::access::auth::denied;
+use crate::access::auth::user::{Credential, Identity};
+use crate::access::share::{Share, Turn};
 use crate::cluster::Cluster;
-use crate::share::{Share, Turn};
 use dray_api::access::Right;
 use dray_model::event::shorten;
 use dray_model::object::user::{Role, RoleBinding};

@@ -22,7 +22,7 @@ pub use writer::CheckpointWriter;
 
 use crate::handle::NodeHandle;
 use crate::machine::{Machine, blocking};
-use crate::pending_imports::PendingImports;
+use crate::storage::pending_imports::PendingImports;
 use anyhow::Result;
 use dray_model::ids::CheckpointName;
 use std::collections::BTreeMap;

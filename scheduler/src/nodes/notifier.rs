@@ -2,7 +2,7 @@
 //! doesn't grow with the cluster.
 
 use crate::cluster::Cluster;
-use crate::session_registry::SessionRegistry;
+use crate::nodes::session_registry::SessionRegistry;
 use dray_scheduler_core::assignment::CheckpointAssignments;
 use tokio::task::yield_now;
 

@@ -1,7 +1,7 @@
 //! Talks to the running Caddy, through the agent of its node.
 
 use super::certificates;
-use crate::agents::AgentChannels;
+use crate::nodes::agents::AgentChannels;
 use anyhow::{Context as _, Result, bail};
 use dray_model::event::shorten;
 use dray_model::ingress::Certificate;

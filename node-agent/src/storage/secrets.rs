@@ -11,7 +11,7 @@ pub(crate) use store::SecretMounts;
 
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
-use crate::volumes::is_in_transfer;
+use crate::storage::volumes::is_in_transfer;
 use anyhow::{Context as _, Result, anyhow};
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;

@@ -15,9 +15,9 @@ mod map;
 mod pending;
 mod subscription;
 
-use crate::catalog::Catalog;
 use crate::handle::NodeHandle;
 use crate::machine::Machine;
+use crate::network::catalog::Catalog;
 use anyhow::{Context as _, Result, anyhow};
 use dray_model::assignment::Assignment;
 use dray_model::catalog::CatalogChange;

@@ -12,7 +12,7 @@ pub(crate) use pull::pull;
 
 use crate::handle::{NodeHandle, publish};
 use crate::machine::Machine;
-use crate::pending_imports::PendingImports;
+use crate::storage::pending_imports::PendingImports;
 use anyhow::{Context as _, Result, bail};
 use dray_image::{Digest, GcSummary, ImageReference};
 use dray_model::assignment::{ImageAssignment, ImageReport};
