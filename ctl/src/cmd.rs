@@ -86,11 +86,6 @@ fn style(format: Format) -> PrintOptions<'static> {
     PrintOptions { format, headers: true, now_ms: unix_ms(), scope: Scope::FULL_NAMES }
 }
 
-/// Returns the suffix that marks `--dry-run` output.
-fn dry_suffix(dry_run: bool) -> &'static str {
-    if dry_run { " (dry run)" } else { "" }
-}
-
 /// Parses workload names from command-line arguments. `verb` is the past participle, such as "scaled", for
 /// the error message if an argument names another kind of object.
 fn workloads(args: &[String], namespace: &str, verb: &str) -> anyhow::Result<Vec<String>> {

@@ -1,14 +1,18 @@
 //! `clusterctl`: the command line of a Dray cluster.
 //!
-//! `cli` has the command line, and `cmd` one module per command. Below them, `wait`, `stream` and `render` are shared by
-//! commands; `object` has the kinds of objects, `manifest` reads files, `connection` finds the schedulers,
-//! `machine` sets up machines, and only `output` prints.
+//! `cli` has the command line, and `cmd` one module per command. Below them, `cluster_status`, `deletion`,
+//! `env_var`, `wait`, `stream` and `render` are shared by commands; `object` has the kinds of objects,
+//! `manifest` reads files, `connection` finds the schedulers, `machine` sets up machines, and only `output`
+//! prints.
 
 mod cli;
+mod cluster_status;
 mod cmd;
 mod connection;
 mod connections;
 mod context;
+mod deletion;
+mod env_var;
 mod error;
 mod machine;
 mod manifest;

@@ -4,6 +4,7 @@
 //! with its file, line, column and field.
 
 mod compose;
+mod file;
 mod problem;
 mod source;
 
@@ -15,7 +16,7 @@ use dray_api::manifest::{Definition, Document, identify, parse, qualify};
 use dray_api::tree::Problem;
 use dray_model::secret::{SecretId, SecretKind};
 use dray_proto::v1::Workload;
-use source::ManifestFile;
+use file::ManifestFile;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

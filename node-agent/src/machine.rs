@@ -9,6 +9,7 @@ pub(crate) mod failpoint;
 mod format;
 mod hardware;
 mod ids;
+mod kernel_files;
 mod limits;
 mod node_info;
 mod ports;

@@ -10,6 +10,7 @@
 
 mod check;
 mod command;
+mod failure;
 mod hooks;
 mod http;
 mod ingress;

@@ -7,6 +7,7 @@ mod cost;
 mod exec;
 mod forward;
 mod image;
+mod inspection;
 mod logs;
 mod maintenance;
 mod node_images;

@@ -4,7 +4,7 @@
 //! Value ranges aren't validated here. The generated manifests go through normal manifest validation, and
 //! each field records its source location.
 
-mod bind_files;
+mod build_context;
 mod container;
 mod deploy;
 mod groups;

@@ -8,10 +8,11 @@ mod project_volumes;
 pub(super) mod request;
 
 use super::secret::Stored;
-use super::{dry_suffix, style};
+use super::style;
 use crate::connection::Connection;
 use crate::manifest::{self, ComposeArgs, Manifest, ManifestProblems, Manifests};
 use crate::object::{self, Object};
+use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer, enum_name};
 use crate::render::diff;
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};

@@ -1,10 +1,10 @@
 //! `backup`: backs up, verifies and restores the cluster's state. For volumes, see `volume backup`.
 
 use super::cluster::recovery::{list, show_next_step};
-use super::{cluster, dry_suffix};
+use crate::cluster_status;
 use crate::connection::Connection;
 use crate::output::describe::fields;
-use crate::output::text::{bytes, count, rfc3339};
+use crate::output::text::{bytes, count, dry_suffix, rfc3339};
 use crate::output::{Format, Printer};
 use crate::stream::{download, upload};
 use anyhow::Context as _;
@@ -82,7 +82,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
 }
 
 async fn create(path: &Path, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let (best, status) = cluster::best_status(client).await?;
+    let (best, status) = cluster_status::best_status(client).await?;
     let open = async |channel| ClusterServiceClient::new(channel).create_backup(CreateBackupRequest {}).await;
     let chunks = best.as_ref().unwrap_or(client).call_with(RetryPolicy::FailFast, None, open).await?;
     let Some(size) = download::save(chunks, path, out).await? else {
@@ -124,7 +124,7 @@ async fn restore(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let (size, scheduler) = (upload::checked_size(path)?, cluster::founder(client).await?);
+    let (size, scheduler) = (upload::checked_size(path)?, cluster_status::founder(client).await?);
     let send = async |channel, chunks: BoxStream<'static, _>| {
         let start = tokio_stream::once(Message::Start(RestoreClusterStart { validate_only }));
         let requests =

@@ -3,11 +3,12 @@
 mod create;
 mod file;
 
-use super::delete::{self, DeleteOptions};
-use super::{dry_suffix, get, style};
+use super::{get, style};
 use crate::cmd::describe;
+use crate::deletion::{self, DeleteOptions};
 use crate::error::UsageError;
 use crate::object::{Object, ObjectKind, ObjectSelection, bare_name, bare_names};
+use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer};
 use crate::wait::{WaitFlags, wait_until_restored, with_timeout};
 use clap::Subcommand;
@@ -183,7 +184,7 @@ pub(crate) async fn run(
             let names = bare_names(ObjectKind::Checkpoint, names)?;
             let checkpoints = ObjectSelection { kind: ObjectKind::Checkpoint, names };
             let how = DeleteOptions { dry_run: *dry_run, ..DeleteOptions::default() };
-            return Ok(delete::delete_objects(client, &checkpoints, how, out).await?.1);
+            return Ok(deletion::delete_objects(client, &checkpoints, how, out).await?.1);
         }
         Command::Export { name, output } => {
             let name = bare_name(ObjectKind::Checkpoint, name)?;

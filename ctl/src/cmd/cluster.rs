@@ -6,21 +6,16 @@ mod maintenance;
 pub(super) mod recovery;
 
 use super::style;
+use crate::cluster_status::{best_status, founder, statuses};
 use crate::connection::Connection;
 use crate::object::{self, ObjectKind};
 use crate::output::{Format, Printer};
 use crate::render;
-use crate::render::status::{has_leader, has_quorum};
-use anyhow::Context as _;
 use clap::Subcommand;
-use dray_client::{CallError, Client};
+use dray_client::Client;
+use dray_proto::v1::BootstrapClusterRequest;
 use dray_proto::v1::cluster_service_client::ClusterServiceClient;
-use dray_proto::v1::{BootstrapClusterRequest, Cluster, GetClusterRequest};
 use std::process::ExitCode;
-use std::time::Duration;
-
-/// Timeout for each scheduler's status response. The scheduler itself waits up to 1.5 s for its peers.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -130,49 +125,6 @@ async fn bootstrap(force: bool, client: &Client, out: &mut Printer) -> anyhow::R
         if done.created { "created" } else { "already exists" }
     ))?;
     Ok(ExitCode::SUCCESS)
-}
-
-/// Chooses the one scheduler on which to create a cluster: one that has a cluster already, and otherwise the first.
-pub(super) async fn founder(client: &Client) -> anyhow::Result<Client> {
-    status(client).await?;
-    let mut all = statuses(client).await;
-    let member = all.iter().position(|(_, status)| !status.cluster_id.is_empty());
-    let chosen = member.or((all.len() == client.scheduler_count()).then_some(0)).context(
-        "not all schedulers respond, and one of them may have a cluster; start them, or name only one with --server",
-    )?;
-    Ok(all.swap_remove(chosen).0)
-}
-
-/// Queries one scheduler for the status of all schedulers. Works without a leader.
-pub(super) async fn status(client: &Client) -> Result<Cluster, CallError> {
-    client
-        .call(async |channel| ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await)
-        .await
-}
-
-/// Returns a client for the most up-to-date scheduler if the cluster has no quorum, and `None` otherwise.
-pub(super) async fn client_without_quorum(client: &Client) -> Option<Client> {
-    most_up_to_date(client).await.filter(|(_, status)| !has_quorum(status)).map(|(client, _)| client)
-}
-
-/// Queries every scheduler for the cluster status, since some may be partitioned. Picks the best response:
-/// one that knows a leader, else one that sees a quorum, with ties broken by the highest Raft log index.
-pub(super) async fn most_up_to_date(client: &Client) -> Option<(Client, Cluster)> {
-    let rank = |status: &Cluster| (has_leader(status), has_quorum(status), status.index);
-    statuses(client).await.into_iter().max_by_key(|(_, status)| rank(status))
-}
-
-/// Like [`most_up_to_date`]. If no scheduler responds in time, asks once more, which also yields the error.
-pub(super) async fn best_status(client: &Client) -> Result<(Option<Client>, Cluster), CallError> {
-    match most_up_to_date(client).await {
-        Some((best, status)) => Ok((Some(best), status)),
-        None => Ok((None, status(client).await?)),
-    }
-}
-
-async fn statuses(client: &Client) -> Vec<(Client, Cluster)> {
-    let ask = async |channel| ClusterServiceClient::new(channel).get_cluster(GetClusterRequest {}).await;
-    client.call_each(STATUS_TIMEOUT, ask).await
 }
 
 async fn show(format: Format, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {

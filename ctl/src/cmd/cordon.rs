@@ -1,8 +1,8 @@
 //! `cordon` and `uncordon`: mark nodes as unschedulable or schedulable.
 
-use super::dry_suffix;
 use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
+use crate::output::text::dry_suffix;
 use dray_client::{Client, request_id};
 use dray_proto::v1::node_service_client::NodeServiceClient;
 use dray_proto::v1::{CordonNodeRequest, UncordonNodeRequest};

@@ -10,7 +10,6 @@
 
 mod archive;
 mod collect;
-mod logs;
 mod redact;
 mod report;
 mod select;

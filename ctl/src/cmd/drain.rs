@@ -1,11 +1,11 @@
 //! `drain`: migrates all tasks off a node, after printing which tasks can migrate and what blocks the others.
 
-use super::{EXIT_INTERRUPTED, dry_suffix};
+use super::EXIT_INTERRUPTED;
 use crate::connections;
 use crate::object::{ObjectKind, bare_name};
 use crate::output::migration::{is_finished, migration_stats, reason};
 use crate::output::progress::{Spinner, current_activity};
-use crate::output::text::{bytes, manifest_duration};
+use crate::output::text::{bytes, dry_suffix, manifest_duration};
 use crate::output::{Printer, enum_name, table};
 use crate::wait::{WaitFlags, unless_interrupted, with_timeout};
 use dray_api::Object as _;

@@ -1,5 +1,6 @@
 //! `exec`: runs a command in a task's container, optionally with a TTY.
 
+use crate::env_var::parse_env_var;
 use crate::error::bail_usage;
 use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
@@ -58,7 +59,7 @@ pub(crate) struct Args {
     #[arg(short, long)]
     user: Option<String>,
     /// Set an environment variable. Without a value, it is taken from the local environment
-    #[arg(short, long, value_name = "NAME[=VALUE]", value_parser = super::run::parse_env_var)]
+    #[arg(short, long, value_name = "NAME[=VALUE]", value_parser = parse_env_var)]
     env: Vec<dray_proto::v1::EnvVar>,
     /// Working directory inside the container (default: the container's working directory)
     #[arg(short, long, value_name = "DIR")]

@@ -2,8 +2,8 @@
 
 mod filter;
 
-use super::cluster::client_without_quorum;
 use super::{ScopeFlag, style};
+use crate::cluster_status::client_without_quorum;
 use crate::error::bail_usage;
 use crate::object::{self, Namespacing, Object, ObjectKind, ObjectSelection, ObjectWatch, known_kinds};
 use crate::output::{Encoding, Format, PrintOptions, Printer, Scope, table};

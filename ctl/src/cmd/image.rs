@@ -9,8 +9,8 @@ pub(super) mod progress;
 mod prune;
 mod remote;
 
-use super::delete::{self, DeleteOptions};
 use super::{get, style};
+use crate::deletion::{self, DeleteOptions};
 use crate::object::{Object, ObjectKind, ObjectSelection};
 use crate::output::text::bytes;
 use crate::output::{Format, Printer, Scope};
@@ -169,7 +169,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
         Command::Delete { references, dry_run } => {
             let images = ObjectSelection { kind: ObjectKind::Image, names: references.clone() };
             let how = DeleteOptions { dry_run: *dry_run, ..DeleteOptions::default() };
-            return Ok(delete::delete_objects(client, &images, how, out).await?.1);
+            return Ok(deletion::delete_objects(client, &images, how, out).await?.1);
         }
     }
     Ok(ExitCode::SUCCESS)

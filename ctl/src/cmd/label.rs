@@ -1,9 +1,9 @@
 //! `label`: updates a node's labels without restarting its agent.
 
-use super::dry_suffix;
 use crate::error::bail_usage;
 use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
+use crate::output::text::dry_suffix;
 use dray_client::{Client, request_id};
 use dray_proto::v1::LabelNodeRequest;
 use dray_proto::v1::node_service_client::NodeServiceClient;

@@ -1,9 +1,11 @@
 //! `namespace`: creates namespaces and sets their quotas.
 
-use super::{delete, dry_suffix, get};
+use super::get;
 use crate::connection::parse_namespace;
+use crate::deletion;
 use crate::error::bail_usage;
 use crate::object::{ObjectKind, ObjectSelection};
+use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer, Scope};
 use crate::wait::WaitFlags;
 use anyhow::ensure;
@@ -106,7 +108,7 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
         Command::List { output } => get::print_all(client, kind, Scope::All, *output, out).await?,
         Command::Delete { names, wait } => {
             let target = ObjectSelection { kind, names: names.clone() };
-            return delete::delete_and_wait(client, &target, Default::default(), *wait, out).await;
+            return deletion::delete_and_wait(client, &target, Default::default(), *wait, out).await;
         }
     }
     Ok(ExitCode::SUCCESS)

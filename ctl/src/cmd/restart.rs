@@ -1,7 +1,8 @@
 //! `restart`: performs a rolling restart of a workload's tasks, with an unchanged template.
 
-use super::{dry_suffix, workloads};
+use super::workloads;
 use crate::output::Printer;
+use crate::output::text::dry_suffix;
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
 use dray_api::Object;
 use dray_client::{ATTEMPT_TIMEOUT, CallError, Client, RetryPolicy, request_id};

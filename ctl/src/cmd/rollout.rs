@@ -1,9 +1,9 @@
 //! `rollout`: watches, pauses, resumes and rolls back the rolling update of a workload.
 
-use super::{dry_suffix, restart};
+use super::restart;
 use crate::object::{ObjectKind, bare_name, is_job, runs, workload_status};
 use crate::output::Printer;
-use crate::output::text::age;
+use crate::output::text::{age, dry_suffix};
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
 use clap::Subcommand;
 use dray_api::Object;

@@ -6,7 +6,8 @@
 
 mod docker;
 
-use super::{EXIT_INTERRUPTED, apply, delete, exec, logs};
+use super::{EXIT_INTERRUPTED, apply, exec, logs};
+use crate::deletion;
 use crate::error::bail_usage;
 use crate::object::{ObjectKind, ObjectSelection, status_message};
 use crate::output::Printer;
@@ -239,8 +240,8 @@ async fn wait_until_started(
 /// Deletes the workload, which stops the container and removes its logs. Failure is only a warning.
 async fn remove(client: &Client, name: &str, out: &mut Printer) {
     let target = ObjectSelection { kind: ObjectKind::Workload, names: vec![name.to_owned()] };
-    let how = delete::DeleteOptions { ignore_not_found: true, ..Default::default() };
-    if let Err(error) = delete::delete_quietly(client, &target, how).await {
+    let how = deletion::DeleteOptions { ignore_not_found: true, ..Default::default() };
+    if let Err(error) = deletion::delete_quietly(client, &target, how).await {
         out.warning(format_args!(
             "failed to delete workload/{name}, which may still be running (run `clusterctl delete {}`): {error:#}", explicit(&name)
         ));
@@ -306,16 +307,6 @@ fn host_path(text: &str) -> Result<wire::HostPath, String> {
     Ok(wire::HostPath { path: path.into(), mount_path: mount_path.into(), read_only })
 }
 
-pub(super) fn parse_env_var(text: &str) -> anyhow::Result<wire::EnvVar> {
-    let (name, value) = match text.split_once('=') {
-        Some((name, value)) => (name, value.to_owned()),
-        None => {
-            (text, std::env::var(text).with_context(|| format!("environment variable {text} is not set"))?)
-        }
-    };
-    Ok(wire::EnvVar { name: name.into(), value, ..Default::default() })
-}
-
 /// Generates a workload name from the image name and a random suffix.
 fn generate_name(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or_default();
@@ -347,15 +338,5 @@ mod tests {
         assert_eq!(host_path("/a:/b"), Ok(path(false)));
         assert_eq!(host_path("/a:/b:ro"), Ok(path(true)));
         assert!(host_path("/a").is_err());
-    }
-
-    #[test]
-    fn env_var_falls_back_to_local_environment() {
-        assert_eq!(
-            parse_env_var("A=b=c").unwrap(),
-            wire::EnvVar { name: "A".into(), value: "b=c".into(), ..Default::default() }
-        );
-        assert_eq!(parse_env_var("PATH").unwrap().value, std::env::var("PATH").unwrap());
-        assert!(parse_env_var("NO_SUCH_VARIABLE").unwrap_err().to_string().contains("NO_SUCH_VARIABLE"));
     }
 }

@@ -1,7 +1,8 @@
 //! `scale`: sets the number of replicas of a workload.
 
-use super::{dry_suffix, workloads};
+use super::workloads;
 use crate::output::Printer;
+use crate::output::text::dry_suffix;
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
 use dray_client::{Client, request_id};
 use dray_proto::v1::ScaleWorkloadRequest;

@@ -1,10 +1,11 @@
 //! `scheduler`: adds and removes schedulers while the cluster runs.
 
-use super::{cluster, dry_suffix};
+use crate::cluster_status;
 use crate::connection::Connection;
 use crate::context::ClientConfig;
 use crate::output::Printer;
 use crate::output::progress::Spinner;
+use crate::output::text::dry_suffix;
 use crate::wait::with_timeout;
 use anyhow::Context as _;
 use clap::Subcommand;
@@ -96,7 +97,7 @@ pub(super) async fn finish_adding(id: u64, connection: &Connection, out: &mut Pr
     let promoted = async |out: &mut Printer| wait_for_promotion(&client, id, out).await;
     let voters = with_timeout(&client, "waiting for the scheduler to catch up", out, promoted).await?;
     out.line(format_args!("scheduler/{id} added; {}", fault_tolerance(voters)))?;
-    update_contexts(&cluster::best_status(&client).await?.1, connection, out)
+    update_contexts(&cluster_status::best_status(&client).await?.1, connection, out)
 }
 
 /// Adds the addresses of all schedulers to the contexts.
@@ -117,7 +118,7 @@ fn add_addresses(servers: &mut Vec<String>, schedulers: &[SchedulerStatus]) {
 async fn wait_for_promotion(client: &Client, id: u64, out: &mut Printer) -> anyhow::Result<usize> {
     let mut waiting = Spinner::new(out);
     loop {
-        let status = cluster::best_status(client).await?.1;
+        let status = cluster_status::best_status(client).await?.1;
         anyhow::ensure!(!status.removed_schedulers.contains(&id), "scheduler/{id} was removed meanwhile");
         match status.schedulers.iter().find(|one| one.id == id) {
             Some(new) if !new.learner => {
@@ -153,7 +154,7 @@ pub(super) async fn remove(
 ) -> anyhow::Result<()> {
     let client = connection.client()?;
     let (leaving, staying): (Vec<_>, Vec<_>) =
-        cluster::best_status(&client).await?.1.schedulers.into_iter().partition(|one| one.id == id);
+        cluster_status::best_status(&client).await?.1.schedulers.into_iter().partition(|one| one.id == id);
     let voters = request_removal(id, dry_run, &client).await?;
     out.line(format_args!("scheduler/{id} removed{}; {}", dry_suffix(dry_run), fault_tolerance(voters)))?;
     if dry_run {

@@ -3,10 +3,11 @@
 
 mod values;
 
-use super::delete::{self, DeleteOptions};
-use super::{ScopeFlag, dry_suffix, get, style};
+use super::{ScopeFlag, get, style};
+use crate::deletion::{self, DeleteOptions};
 use crate::error::bail_usage;
 use crate::object::{self, Object, ObjectSelection};
+use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer, enum_name};
 use anyhow::Context as _;
 use dray_api::Object as _;
@@ -172,7 +173,7 @@ pub(crate) async fn run(
         Command::Show { reference } => return show(SecretRef::new(kind, reference), client, out).await,
         Command::Delete { names } => {
             let target = ObjectSelection { kind: listed, names: names.clone() };
-            return Ok(delete::delete_objects(client, &target, DeleteOptions::default(), out).await?.1);
+            return Ok(deletion::delete_objects(client, &target, DeleteOptions::default(), out).await?.1);
         }
     };
     let stored = put(client, kind, args, args.values.read()?, mode).await;

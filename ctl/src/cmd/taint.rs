@@ -1,8 +1,8 @@
 //! `taint`: adds and removes node taints, which reserve a node for workloads that tolerate them.
 
-use super::dry_suffix;
 use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
+use crate::output::text::dry_suffix;
 use dray_api::Object as _;
 use dray_client::{Client, request_id};
 use dray_proto::v1::TaintNodeRequest;

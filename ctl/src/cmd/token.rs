@@ -1,6 +1,6 @@
 //! `token`: creates, renews, lists and revokes users' bearer tokens.
 
-use super::cluster;
+use crate::cluster_status;
 use crate::connection::{Connection, Token};
 use crate::context::{ClientConfig, ClusterContext};
 use crate::object::{TOKEN_COLUMNS, token_cells, token_expiry, tokens};
@@ -166,7 +166,7 @@ pub(super) async fn context_of(
 ) -> anyhow::Result<ClientConfig> {
     let mut servers = servers.to_vec();
     if servers.is_empty() {
-        servers.extend(cluster::status(client).await?.schedulers.into_iter().map(|one| one.address));
+        servers.extend(cluster_status::status(client).await?.schedulers.into_iter().map(|one| one.address));
     }
     let roles = client.get::<User>(user).await?.spec.unwrap_or_default().roles;
     let context = ClusterContext {

@@ -1,10 +1,12 @@
 //! `user`: adds users and sets their roles.
 
+use super::get;
 use super::token::{TokenFlags, context_of};
-use super::{delete, dry_suffix, get};
 use crate::connection::Connection;
+use crate::deletion;
 use crate::error::bail_usage;
 use crate::object::{ObjectKind, ObjectSelection};
+use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer, Scope};
 use anyhow::{Context as _, ensure};
 use dray_api::Object as _;
@@ -100,7 +102,7 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         Command::List { output } => get::print_all(client, kind, Scope::All, *output, out).await?,
         Command::Delete { names } => {
             let target = ObjectSelection { kind, names: names.clone() };
-            return Ok(delete::delete_objects(client, &target, Default::default(), out).await?.1);
+            return Ok(deletion::delete_objects(client, &target, Default::default(), out).await?.1);
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -1,6 +1,6 @@
 //! `version`: prints the client and server versions.
 
-use super::cluster::status;
+use crate::cluster_status::status;
 use crate::connection::Connection;
 use crate::output::{Format, Printer};
 use serde::Serialize;

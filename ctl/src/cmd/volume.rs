@@ -3,8 +3,8 @@
 mod backup;
 mod file;
 
-use super::dry_suffix;
 use crate::output::Printer;
+use crate::output::text::dry_suffix;
 use crate::wait::with_timeout;
 use anyhow::{Context, ensure};
 use clap::Subcommand;

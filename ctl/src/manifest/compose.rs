@@ -1,7 +1,7 @@
 //! Compose files passed with `-f`. `dray_compose` converts them to manifests, which are then validated like
 //! any other.
 
-use super::source::ManifestFile;
+use super::file::ManifestFile;
 use super::{Manifest, ManifestProblem, Manifests};
 use dray_compose::{ComposeOptions, Project};
 use std::path::PathBuf;

@@ -1,6 +1,6 @@
 //! User-facing manifest errors, with file position, field path and source snippet.
 
-use super::source::ManifestFile;
+use super::file::ManifestFile;
 use crate::output::escape::printable;
 use dray_api::tree::Position;
 use std::fmt;

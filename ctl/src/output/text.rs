@@ -1,4 +1,4 @@
-//! Formats timestamps, durations and sizes for display.
+//! Formats timestamps, durations, sizes and short phrases for display.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -105,6 +105,11 @@ pub(crate) fn span(ms: u64) -> String {
 /// Formats milliseconds in a suitable unit: `12 ms`, `2.50 s`.
 pub(crate) fn millis(ms: u64) -> String {
     if ms < 1_000 { format!("{ms} ms") } else { micros(ms.saturating_mul(1_000)) }
+}
+
+/// Returns the suffix that marks `--dry-run` output.
+pub(crate) fn dry_suffix(dry_run: bool) -> &'static str {
+    if dry_run { " (dry run)" } else { "" }
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 
 use super::Lifecycle;
 use super::bundle::cpu_quota;
-use super::multi_container::KILL_TIMEOUT;
+use super::run::KILL_TIMEOUT;
 use super::watch::lost_exit;
 use crate::instance::{InstanceContainer, live, record_exit_cause, writable_layer};
 use crate::machine::Machine;

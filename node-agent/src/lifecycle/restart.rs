@@ -3,9 +3,10 @@
 //! The task's user and network namespaces live as long as any of its containers. A restarted sidecar joins those of the main
 //! container, and a restarted main container those of a sidecar. Network, volumes and init containers are left alone.
 
-use super::multi_container::{ContainerRun, watch_sidecar};
+use super::multi_container::watch_sidecar;
+use super::plan::{ContainerPlan, plans};
 use super::remove::{Retention, delete};
-use super::start::{ContainerPlan, plans};
+use super::run::ContainerRun;
 use super::watch::lost_exit;
 use super::{Lifecycle, lease, watch_after};
 use crate::instance::{InstanceContainer, VolumeContents, active_containers, exit_cause, live, runtime_id};

@@ -3,26 +3,23 @@
 
 use std::time::Duration;
 
-use super::bundle::bundle;
 use super::lease::lease;
-use super::multi_container::{self, kill_sidecars, watch_sidecars};
+use super::multi_container::{self, watch_sidecars};
 use super::network::{connect, init_of};
+use super::plan::{ContainerPlan, plans};
 use super::remove::{Retention, clear};
 use super::restart::{restart_main, surviving_sidecar};
+use super::run::kill_sidecars;
 use super::{Lifecycle, watch_after};
-use crate::instance::{
-    InstanceContainer, VolumeContents, criu_logs, dump_dir, recreate_dir, runtime_id, write_container_list,
-};
+use crate::instance::{VolumeContents, criu_logs, dump_dir, recreate_dir, runtime_id};
 use crate::machine::{Machine, blocking, searchable_dir};
 use crate::network::floating_ips;
-use crate::storage::images;
 use anyhow::{Context as _, Result, ensure};
 use dray_migration::restore::TcpRestoreMode;
 use dray_migration::verify::VerifyMode;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
-use dray_model::sandbox::IoLimits;
-use dray_runtime::{Bundle, Container, RestoreParams};
+use dray_runtime::RestoreParams;
 use tokio::sync::oneshot;
 
 /// Creates and starts a task's containers from their images. Leftovers of an earlier run, except running
@@ -64,54 +61,6 @@ pub(crate) async fn start(
     };
     run.await.inspect_err(|_| kill_sidecars(&lifecycle.machine, id))?;
     announce(lifecycle, id, task)
-}
-
-/// Everything needed to create one container.
-pub(super) struct ContainerPlan {
-    pub(super) member: InstanceContainer,
-    pub(super) is_init: bool,
-    pub(super) bundle: Bundle,
-    io: IoLimits,
-}
-
-impl ContainerPlan {
-    /// Creates the container without starting it.
-    pub(super) fn create(&self, machine: &Machine) -> Result<Container> {
-        let container = machine.runtime.create(&self.bundle)?;
-        self.member.record_io_limits(machine, self.io)?;
-        self.member.ensure_io_limits(machine)?;
-        Ok(container)
-    }
-}
-
-/// Fetches the images of a task's containers and builds their runtime bundles (OCI spec, layers, mounts),
-/// main container first.
-pub(super) async fn plans(
-    lifecycle: &Lifecycle,
-    id: &InstanceId,
-    task: &TaskAssignment,
-    contents: VolumeContents,
-) -> Result<Vec<ContainerPlan>> {
-    let mut plans = Vec::new();
-    for (member, own) in InstanceContainer::all_of(id, task) {
-        let container = own.template.container();
-        let made = async {
-            let layers = images::layers(&lifecycle.images, own.image.as_ref(), &container.image).await?;
-            bundle(lifecycle, &member, &own, layers, contents).await
-        };
-        let bundle = made.await.map_err(|error| member.error_context(error))?;
-        plans.push(ContainerPlan { member, is_init: container.is_init, bundle, io: container.io_limits });
-    }
-    if plans.len() == 1 {
-        return Ok(plans);
-    }
-    let (name, task) = (id.clone(), task.clone());
-    let join = move |machine: &Machine| {
-        multi_container::share_namespaces(&mut plans, &task.template)?;
-        write_container_list(machine, &name, &task)?;
-        Ok(plans)
-    };
-    lifecycle.run_tracked(id, join).await
 }
 
 fn announce(lifecycle: &Lifecycle, id: &InstanceId, task: &TaskAssignment) -> Result<()> {

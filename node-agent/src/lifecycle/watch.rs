@@ -2,8 +2,8 @@
 //! them to the node actor (the agent's main event loop).
 
 use super::Lifecycle;
-use super::multi_container::{ContainerRun, task_exit};
-use crate::instance::{InstanceContainer, runtime_id};
+use super::run::{ContainerRun, ExitInfo};
+use crate::instance::{InstanceContainer, exit_cause, runtime_id};
 use crate::machine::Machine;
 use anyhow::{Context as _, Result};
 use dray_agent_core::InstanceEvent;
@@ -59,9 +59,6 @@ pub(crate) fn watch_after(
             .block_on(lifecycle.node.send_event(&id, InstanceEvent::Exited { exit, stable, reason }));
     })
 }
-
-/// A container's exit status, and the reason if the shim knows one.
-pub(crate) type ExitInfo = (Exit, Option<String>);
 
 /// Spawns the thread that reads the events of one container's shim and calls `on_exit` when the container
 /// exits.
@@ -179,6 +176,11 @@ pub(crate) fn lost_exit() -> Exit {
 /// The exit that a container's shim has recorded, or [`lost_exit`] if it has recorded none.
 pub(crate) fn exit_info(exit: Option<ShimExit>) -> ExitInfo {
     exit.map_or((lost_exit(), None), |exit| (model_exit(&exit), exit.error))
+}
+
+/// A task's exit status: that of the container recorded as the cause, or else that of the main container.
+fn task_exit(machine: &Machine, id: &InstanceId, main: ExitInfo) -> ExitInfo {
+    exit_cause(machine, id).map_or(main, |cause| (cause.exit, Some(cause.to_string())))
 }
 
 /// Whether the container ran long enough to reset its restart backoff.

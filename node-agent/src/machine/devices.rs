@@ -1,7 +1,7 @@
 //! Maps the device numbers that the cluster gives to tasks onto this machine's.
 
 use super::Machine;
-use super::node_info::read;
+use super::kernel_files::read;
 use anyhow::{Context as _, Result, ensure};
 use dray_model::devices::{DEVICE_NUMBERS, DeviceRange};
 use dray_volume::CHOSEN_MINORS;

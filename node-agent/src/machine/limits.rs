@@ -1,7 +1,7 @@
 //! Node-wide limits on tasks and container images, which leave enough resources for the system and the agent.
 
 use super::config::Config;
-use super::node_info::read;
+use super::kernel_files::read;
 use crate::files::PathContext as _;
 use anyhow::{Context as _, Result, ensure};
 use dray_image::{DiskReserve, UnpackLimits};

@@ -1,6 +1,7 @@
 //! Collects the node's capacity and capabilities, which are reported to the scheduler.
 
 use super::config::Config;
+use super::kernel_files::read;
 use super::limits::NodeLimits;
 use crate::files::PathContext as _;
 use anyhow::{Context, Result};
@@ -93,10 +94,6 @@ fn cpu_features() -> CpuFeatures {
             CpuFeatures::default()
         }
     }
-}
-
-pub(super) fn read(path: &str) -> Result<String> {
-    std::fs::read_to_string(Path::new(path)).with_context(|| format!("failed to read {path}"))
 }
 
 /// Disk capacity for volumes: 90% of the space that is free or already used by volumes. The rest is left for

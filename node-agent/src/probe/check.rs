@@ -1,5 +1,6 @@
 //! Runs a single HTTP, TCP, exec or gRPC health check and describes any failure.
 
+use super::failure::failure;
 use super::locks::ProbeGuard;
 use super::{command, http};
 use crate::instance::InstanceContainer;
@@ -70,9 +71,4 @@ pub(super) fn timed_out(check: &ProbeCheck, within: Duration) -> ProbeFailure {
             format!("{} timed out after {within}", command::display_name(command))
         }
     })
-}
-
-/// A probe failure with a message but no command output.
-pub(super) fn failure(summary: String) -> ProbeFailure {
-    ProbeFailure { summary, output: String::new() }
 }

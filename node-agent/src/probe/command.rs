@@ -1,6 +1,6 @@
 //! Exec probes: runs a command in a container, with the user and environment of the container's main process.
 
-use super::check::failure;
+use super::failure::failure;
 use super::locks::ProbeGuard;
 use crate::instance::{InstanceContainer, live};
 use crate::machine::Machine;

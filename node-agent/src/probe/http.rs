@@ -1,6 +1,6 @@
 //! HTTP health probes.
 
-use super::check::failure;
+use super::failure::failure;
 use super::tls;
 use dray_agent_core::health::ProbeFailure;
 use dray_model::health::Scheme;

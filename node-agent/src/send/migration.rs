@@ -16,6 +16,7 @@ use super::freeze::{
 };
 use super::frozen::FrozenContainer;
 use super::memory::MemorySender;
+use super::outgoing::{OutgoingTransfer, TransferRequest};
 use super::pre_restore::PreRestoreSender;
 use super::precopy::Precopy;
 use super::progress::ProgressReporter;
@@ -35,14 +36,12 @@ use dray_agent_core::converge::{PrecopyController, PrecopyPolicy};
 use dray_linux::clock::unix_ms;
 use dray_migration::dirty::{DirtyPageTracker, DirtyTracking};
 use dray_migration::verify::VerifyMode;
-use dray_model::NodeName;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{FreezeTrigger, MigrationParams, MigrationStats};
 use dray_model::spec::{MigrationEngine, MigrationMode, OnTimeout};
 use dray_prerestore::Unsupported;
 use std::convert::Infallible;
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -68,18 +67,6 @@ const FREEZE_RETRY_DELAY: Duration = Duration::from_millis(5);
 const FREEZE_QUEUE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long after its dump a task may be sent without a separate report of the freeze.
 const QUICK_TRANSFER_TIME: Duration = Duration::from_millis(30);
-
-/// The parameters for copying a task's state, either to a migration's target or into a checkpoint.
-#[derive(Debug, Clone)]
-pub(super) struct TransferRequest {
-    pub(super) params: MigrationParams,
-    pub(super) ip: Ipv4Addr,
-    pub(super) deadline_ms: Option<u64>,
-    /// The destination node: the migration target, or this node for a checkpoint.
-    pub(super) to: NodeName,
-    /// The migration, or `None` when taking a checkpoint.
-    pub(super) migration: Option<MigrationAssignment>,
-}
 
 /// Why sending a task's state for a migration or checkpoint failed, and whether the container was left
 /// frozen.
@@ -196,17 +183,6 @@ pub(super) async fn preflight(
         Ok(candidate)
     };
     source.machine.blocking_for(id, check).await
-}
-
-/// A migration or checkpoint in progress on the source node: the task, and the stream that its state is sent
-/// to.
-pub(super) struct OutgoingTransfer<'a> {
-    pub(super) source: &'a MigrationSource,
-    pub(super) id: &'a InstanceId,
-    pub(super) request: TransferRequest,
-    pub(super) cancel: &'a CancellationToken,
-    pub(super) candidate: DumpCandidate,
-    pub(super) stream: MigrationStream,
 }
 
 enum FreezeOutcome {

@@ -2,6 +2,7 @@
 //! target's acknowledgment.
 
 use super::MigrationSource;
+use super::flows::external_flows;
 use super::freeze::CompletedDump;
 use super::stream::MigrationStream;
 use super::task::DumpCandidate;
@@ -16,13 +17,10 @@ use dray_agent_core::counters::Totals;
 use dray_linux::clock::unix_us;
 use dray_migration::criu::image::has_link_remaps;
 use dray_migration::files::TreeSender as Tree;
-use dray_migration::preflight::diag::peer_addresses;
 use dray_model::ids::InstanceId;
 use dray_model::migration::{MigrationStats, MigrationStep, Side};
 use dray_model::spec::MigrationEngine;
-use dray_network::Flow;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
@@ -134,32 +132,6 @@ fn sidecar_metadata(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<Strin
         (member.name, SidecarMetadata { health, finished })
     };
     Ok(list_containers(machine, id)?.into_iter().skip(1).map(entry).collect())
-}
-
-/// Lists the frozen task's connections to hosts outside the cluster in the background. The kernel walks its whole
-/// conntrack table, which takes milliseconds even if it is empty, so it is asked only if there can be any.
-pub(super) fn external_flows(
-    source: &MigrationSource,
-    candidate: &DumpCandidate,
-) -> JoinHandle<Result<Vec<Flow>>> {
-    let machine = source.machine.clone();
-    let task = source.node.task(&candidate.member.instance);
-    let init = candidate.spec.init;
-
-    tokio::task::spawn_blocking(move || {
-        let task = task?;
-        let network = machine.network()?;
-
-        // A client of a published port has an entry before it has a socket.
-        let is_published = task.template.ports().any(|port| port.publish.is_some());
-        let is_internal = |peer: &IpAddr| {
-            peer.is_loopback() || matches!(peer, IpAddr::V4(peer) if network.spec().overlay.contains(peer))
-        };
-        if !is_published && matches!(peer_addresses(init), Ok(Some(peers)) if peers.iter().all(is_internal)) {
-            return Ok(Vec::new());
-        }
-        Ok(network.flows(task.ip, task.floating_ip.map(|ip| ip.address))?)
-    })
 }
 
 /// Reads the frozen containers' counters in the background. A migration doesn't fail for their sake.

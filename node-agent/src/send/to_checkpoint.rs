@@ -1,8 +1,7 @@
 //! Takes a checkpoint by running the source side of a migration with a local file as the destination.
 
-use super::migration::{
-    OutgoingTransfer, TransferFailure, TransferRequest, failed_while_running, preflight, unthrottle,
-};
+use super::migration::{TransferFailure, failed_while_running, preflight, unthrottle};
+use super::outgoing::{OutgoingTransfer, TransferRequest};
 use super::stream::{CheckpointMessages, MigrationStream};
 use super::task::DumpCandidate;
 use super::{MigrationSource, thaw};

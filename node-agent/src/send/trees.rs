@@ -1,6 +1,6 @@
 //! Sends a migrating task's files to the target node, one pre-copy round at a time.
 
-use super::migration::OutgoingTransfer;
+use super::outgoing::OutgoingTransfer;
 use super::volumes::{FreezingVolumes, VolumeSender};
 use crate::instance::{archive_of, log_trees};
 use crate::transfer::{Archive, Outbox};

@@ -5,7 +5,7 @@
 //! frozen:  flush and send -> CRIU finishes its writes -> freeze the filesystem -> send the rest
 //! ```
 
-use super::migration::OutgoingTransfer;
+use super::outgoing::OutgoingTransfer;
 use super::stream::MigrationStream;
 use crate::instance::{notices_opens, volumes};
 use crate::machine::volume_links::{SenderGuard, unshared};

@@ -1,7 +1,7 @@
 //! Both sides of the compatibility check before a migration, in which the source asks the target whether it
 //! meets a task's requirements.
 
-use super::preflight::Inspection;
+use super::inspection::Inspection;
 use crate::machine::Machine;
 use crate::receive::{
     UnmetRequirement, check_requirements, mounts_to_take, stored_volume_bytes, why_devices_change,

@@ -1,18 +1,14 @@
 //! Migration preflight: reports the blockers and estimated cost of migrating a task from this node, without
 //! changing anything.
 
+use super::inspection::inspect;
 use super::{cost, offer};
-use crate::instance::TaskDemand;
-use crate::machine::Machine;
 use crate::probe::ProbeLocks;
 use crate::rpc;
-use crate::send::{
-    DumpCandidate, EXEC_GRACE, EngineChoice, MigrationSource, PastCosts, USE_AUTO, blocks, is_plain_precopy,
-};
+use crate::send::{EXEC_GRACE, MigrationSource, PastCosts, USE_AUTO, blocks};
 use anyhow::Result;
-use dray_migration::preflight::{Blocker, PreflightReport};
+use dray_migration::preflight::Blocker;
 use dray_model::NodeName;
-use dray_model::assignment::Assignment;
 use dray_model::ids::{Epoch, InstanceId, TaskId};
 use dray_model::migration::MigrationParams;
 use dray_model::spec::{MigrationEngine, MigrationMode};
@@ -20,16 +16,6 @@ use dray_proto::internal::{PreflightRequest, PreflightResponse};
 use dray_proto::v1::PreflightFinding;
 use dray_proto::v1::Severity;
 use tonic::Status;
-
-/// The result of inspecting a task for migration.
-pub(super) struct Inspection {
-    report: PreflightReport,
-    blockers: Vec<Blocker>,
-    /// The engine, and why it isn't pre-restore if that is wanted.
-    engine: MigrationEngine,
-    unsupported: Option<String>,
-    pub(super) demand: TaskDemand,
-}
 
 /// Inspects a task on this node for migration blockers, checks the target, and estimates the cost.
 pub(super) async fn preflight(
@@ -100,24 +86,6 @@ fn finding(blocker: &Blocker) -> PreflightFinding {
         return offer::finding(Severity::Warning, "OverLimit", message);
     }
     PreflightFinding { message, ..offer::blocker(blocker) }
-}
-
-fn inspect(
-    machine: &Machine,
-    assignment: &Assignment,
-    id: &InstanceId,
-    params: MigrationParams,
-) -> Result<Inspection> {
-    let candidate = DumpCandidate::inspect(machine, id)?.for_migration(machine, assignment)?;
-    let blockers = candidate.blockers(machine, params)?;
-    let demand = candidate.requirements(machine, id, params)?;
-    let (engine, unsupported) =
-        match EngineChoice::new(machine, &candidate, params.engine, is_plain_precopy(params)) {
-            EngineChoice::Criu => (MigrationEngine::Criu, None),
-            EngineChoice::PreRestore(_) => (MigrationEngine::PreRestore, None),
-            EngineChoice::Unsupported(cause) => (MigrationEngine::Criu, Some(format!("{cause:#}"))),
-        };
-    Ok(Inspection { report: candidate.report, blockers, engine, unsupported, demand })
 }
 
 /// Builds the warning that post-copy can lose the task's memory.

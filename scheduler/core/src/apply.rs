@@ -5,13 +5,14 @@
 //! been committed in between. Each function validates before it writes, so a refused command changes nothing.
 //!
 //! **Task ownership** changes in only two places: [`tasks::place`] (an unowned task is assigned to a node)
-//! and [`report`] (a migration commits, from source to target). Both issue a fencing epoch that was never
-//! used before.
+//! and [`migration_progress`] (a migration commits, from source to target). Both issue a fencing epoch that
+//! was never used before.
 
 mod abort;
 mod admission;
 mod adoption;
 mod balancing;
+mod checkpoint_restore;
 mod checkpoints;
 mod cluster_version;
 mod daemons;
@@ -21,7 +22,9 @@ mod images;
 mod jobs;
 mod maintenance;
 mod membership;
+mod migration_progress;
 mod migrations;
+mod namespace_deletion;
 mod namespaces;
 mod network;
 mod node_removal;
@@ -29,6 +32,8 @@ mod nodes;
 mod objects;
 mod pause;
 mod report;
+mod revisions;
+mod secret_checks;
 mod secrets;
 mod spec_diff;
 mod tasks;
@@ -66,7 +71,7 @@ pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
     };
     state.set_user(None);
     // A report, a lost node, an expired lease and a failover can each make a task vacant.
-    report::cancel_work_of_vacant_tasks(state);
+    migration_progress::cancel_work_of_vacant_tasks(state);
 
     let changes = state.take_changes();
     let affected = state.take_affected();
@@ -164,9 +169,8 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::DiscardBase { id, node } => volume_bases::discard(state, id, node),
         Op::StopReplication { id } => volume_replicas::stop(state, id),
         Op::FailOver { task } => failover::fail_over(state, task),
-        Op::RemoveWorkload { name } => {
-            workloads::remove(state, name).inspect(|_| namespaces::finish_deletion(state, name.namespace()))
-        }
+        Op::RemoveWorkload { name } => workloads::remove(state, name)
+            .inspect(|_| namespace_deletion::finish_deletion(state, name.namespace())),
         Op::UndoWorkload { name, to } => updates::undo(state, name, *to),
         Op::PauseUpdate { name, paused } => updates::set_paused(state, name, *paused),
         Op::StartRun { workload, due_ms } => jobs::start_run(state, workload, *due_ms),
@@ -244,7 +248,7 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::CreateCheckpoint(request) => checkpoints::create(state, request),
         Op::DeleteCheckpoint { name } => checkpoints::delete(state, name),
         Op::RestoreCheckpoint { name, as_workload, allow_file_renumbering } => {
-            checkpoints::restore(state, name, as_workload.as_ref(), *allow_file_renumbering)
+            checkpoint_restore::restore(state, name, as_workload.as_ref(), *allow_file_renumbering)
         }
         Op::ImportCheckpoint(imported) => checkpoints::import(state, imported),
         Op::FailCheckpoint { name, failure } => checkpoints::time_out(state, name, failure),

@@ -1,6 +1,7 @@
 //! Converts a Compose service's container settings to manifest fields: image, command, limits, privileges and
 //! health check.
 
+use super::build_context::build_context;
 use super::units::{self, Converter};
 use super::{Context, ConvertStep, Service, copy_fields, mounts, objects, ports, sanitize_name};
 use crate::node::{Node, Result};
@@ -108,17 +109,6 @@ fn build(node: &Node, image: &str) -> Result<ImageBuild> {
         context,
         args,
     })
-}
-
-/// Returns the build context directory. Remote (Git or URL) contexts are rejected.
-pub(super) fn build_context(build: &Node) -> Result<std::path::PathBuf> {
-    match build.find("context") {
-        Some(url) if url.text()?.contains("://") || url.text()?.starts_with("git@") => Err(url.diagnostic(
-            "not supported: remote build context; clone the repository and specify its directory",
-        )),
-        Some(context) => context.path(),
-        None => Ok(build.location.file.dir.clone()),
-    }
 }
 
 fn command(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {

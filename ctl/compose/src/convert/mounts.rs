@@ -2,8 +2,10 @@
 //! file, so a bind mount becomes a volume, a Config or Secret, or a host path, depending on what its source
 //! path is.
 
-use super::container::build_context;
-use super::{Context, Service, bind_files, copy_fields, is_external, sanitize_name, units};
+mod bind_files;
+
+use super::build_context::build_context;
+use super::{Context, Service, copy_fields, is_external, sanitize_name, units};
 use crate::node::{Node, Result};
 use crate::read::merge;
 use std::path::{Path, PathBuf};

@@ -1,9 +1,9 @@
 //! The Compose-specific steps of `apply`, `diff` and `delete`: the project's namespace, image builds,
 //! `depends_on` ordering, and checks that objects belong to the project.
 
-use crate::cmd::delete::{DeleteOptions, delete_quietly};
 use crate::cmd::image::build::{BuildOptions, build};
 use crate::cmd::restart;
+use crate::deletion::{DeleteOptions, delete_quietly};
 use crate::manifest::{ManifestProblem, ManifestProblems, Manifests};
 use crate::object::{self, Namespacing, ObjectKind, ObjectSelection};
 use crate::output::Printer;

@@ -11,7 +11,8 @@
 //!
 //! Every step is derived from the cluster state, so the next `apply` completes an interrupted one.
 
-use crate::cmd::{delete, volume};
+use crate::cmd::volume;
+use crate::deletion;
 use crate::manifest::Manifests;
 use crate::object::{ObjectKind, ObjectSelection};
 use crate::output::Printer;
@@ -135,9 +136,9 @@ pub(super) async fn perform(
         names: workloads.iter().map(|workload| workload.name().into()).collect(),
     };
     if !target.names.is_empty() {
-        delete::delete_quietly(client, &target, delete::DeleteOptions::default()).await?;
+        deletion::delete_quietly(client, &target, deletion::DeleteOptions::default()).await?;
         with_timeout(client, "waiting for the tasks to stop", out, async |out| {
-            delete::wait_until_deleted(client, &target, out).await
+            deletion::wait_until_deleted(client, &target, out).await
         })
         .await?;
     }

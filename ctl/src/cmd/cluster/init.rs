@@ -1,6 +1,7 @@
 //! `cluster init`: creates a cluster on this machine, or runs itself on another one over ssh and saves a context.
 
 use super::key;
+use crate::cluster_status;
 use crate::cmd::join_token::{LabelFlags, with_token};
 use crate::cmd::node::add::wait_until_ready;
 use crate::cmd::node::resumable;
@@ -188,7 +189,7 @@ async fn over_ssh(
     let client = reached.with_context(|| {
         format!("the cluster is ready, and context/{name} was saved, but this machine can't reach the scheduler's port")
     })?;
-    let cluster_id = super::status(&client).await?.cluster_id;
+    let cluster_id = cluster_status::status(&client).await?.cluster_id;
     out.line(format_args!("cluster {cluster_id} is ready; switched to context/{name}"))?;
     key::save_copy(&cluster_id, &client, out).await
 }
@@ -214,7 +215,7 @@ async fn probe(context: &ClusterContext, server: Vec<String>) -> Result<Client> 
     let connection =
         Connection { server, token, saved_ca, cert_dir, timeout: Some(PROBE_TIMEOUT), ..Default::default() };
     let client = connection.client()?;
-    super::status(&client).await?;
+    cluster_status::status(&client).await?;
     Ok(client)
 }
 

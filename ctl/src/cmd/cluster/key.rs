@@ -1,6 +1,6 @@
 //! `cluster key`, `cluster rotate-key` and `cluster certificate`.
 
-use super::best_status;
+use crate::cluster_status::best_status;
 use crate::connection::Connection;
 use crate::context::{ClientConfig, key_path};
 use crate::output::Printer;

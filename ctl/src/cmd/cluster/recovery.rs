@@ -1,6 +1,6 @@
 //! `cluster recover` and `cluster resume`.
 
-use super::{best_status, status};
+use crate::cluster_status::{best_status, status};
 use crate::output::progress::Spinner;
 use crate::output::{Format, Printer};
 use crate::render::status::has_leader;

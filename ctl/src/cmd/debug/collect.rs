@@ -3,12 +3,14 @@
 //! A part that can't be collected is recorded in `errors.txt` and skipped. Only a failure to write the
 //! archive is fatal.
 
+mod logs;
+
 use super::archive::BundleArchive;
 use super::redact::Redactor;
 use super::report::BundleSummary;
 use super::select::{MAX_DESCRIBED_PER_KIND, MAX_TASK_LOGS, objects_to_describe, tasks_to_log};
 use super::tail;
-use crate::cmd::cluster::status;
+use crate::cluster_status::status;
 use crate::cmd::describe::latest_related;
 use crate::cmd::version;
 use crate::connection::Connection;
@@ -225,7 +227,7 @@ impl<'a> BundleCollector<'a> {
                 format_args!("skipped the logs of {left_out} tasks (limit: {MAX_TASK_LOGS} tasks)"),
             );
         }
-        super::logs::collect(self, client, &chosen).await
+        logs::collect(self, client, &chosen).await
     }
 
     /// Collects the logs of a local cluster's schedulers and agents.

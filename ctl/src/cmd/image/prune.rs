@@ -1,8 +1,8 @@
 //! `image prune`: deletes unused images.
 
-use crate::cmd::dry_suffix;
 use crate::error::bail_usage;
 use crate::output::Printer;
+use crate::output::text::dry_suffix;
 use dray_api::Object as _;
 use dray_client::{Client, Selection, request_id};
 use dray_proto::status::Reason;

@@ -2,8 +2,9 @@
 //!
 //! The machine may be compromised, so which node and scheduler it is comes from the cluster and the flags, never from it.
 
+use crate::cluster_status;
 use crate::cmd::join_token::{LabelFlags, with_token};
-use crate::cmd::{cluster, scheduler};
+use crate::cmd::scheduler;
 use crate::connection::Connection;
 use crate::machine::settings::Settings;
 use crate::machine::setup::{POLL_INTERVAL, START_TIMEOUT};
@@ -69,7 +70,7 @@ pub(crate) struct Args {
 
 pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> Result<()> {
     let client = &connection.client()?;
-    let status = cluster::best_status(client).await?.1;
+    let status = cluster_status::best_status(client).await?.1;
     ensure!(status.hold.is_none(), "the cluster is on hold; run `clusterctl cluster resume` first");
     let machine = Machine::open(Some(&args.machine), &args.ssh).await?;
     machine.check_cluster(Some(&status.cluster_id))?;
@@ -138,7 +139,7 @@ async fn join(
 async fn approve_address(name: Option<&str>, address: Option<Ipv4Addr>, client: &Client) -> Result<()> {
     let Some((name, address)) = name.zip(address) else { return Ok(()) };
     let claims = format!("the address {address}:{AGENT_PORT}");
-    while cluster::status(client).await?.unapproved_nodes.get(name) != Some(&claims) {
+    while cluster_status::status(client).await?.unapproved_nodes.get(name) != Some(&claims) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let started = Instant::now();
@@ -158,7 +159,7 @@ async fn approve_address(name: Option<&str>, address: Option<Ipv4Addr>, client: 
 pub(crate) async fn wait_until_ready(name: &str, client: &Client) -> Result<Node> {
     let started = Instant::now();
     while started.elapsed() < START_TIMEOUT {
-        let claims = cluster::status(client).await?.unapproved_nodes.remove(name);
+        let claims = cluster_status::status(client).await?.unapproved_nodes.remove(name);
         if let Some(claims) = claims.filter(|claims| claims.starts_with("the address")) {
             bail!("node/{name} claims {claims}; if that is right, run `clusterctl node approve {name}`");
         }
@@ -181,7 +182,7 @@ async fn add_scheduler(
     out: &mut Printer,
 ) -> Result<()> {
     let (client, own) = (&connection.client()?, machine.scheduler_id());
-    let status = cluster::best_status(client).await?.1;
+    let status = cluster_status::best_status(client).await?.1;
     let former = status.schedulers.iter().find(|one| Some(one.id) == former);
     if let Some(member) = former.filter(|one| one.cluster_id == status.cluster_id && !one.learner) {
         out.line(format_args!("scheduler/{} is ready at {}", member.id, member.address))?;
@@ -199,7 +200,7 @@ async fn add_scheduler(
     let token = args.labels.request(JoinTokenKind::Scheduler, Some(node.name()));
     step(out, format!("starting a scheduler on {machine}"), join(&args.settings, machine, token, client))
         .await?;
-    let status = cluster::best_status(client).await?.1;
+    let status = cluster_status::best_status(client).await?.1;
     let added =
         scheduler_at(&status, node).or_else(|| status.schedulers.iter().find(|one| Some(one.id) == own));
     let added = added.with_context(|| format!("no scheduler is at the address of node/{}", node.name()))?;

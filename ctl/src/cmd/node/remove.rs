@@ -1,7 +1,8 @@
 //! `node remove`. The machine may be compromised, so only the cluster says which node and scheduler it is.
 
 use super::add::scheduler_at;
-use crate::cmd::{cluster, drain, scheduler};
+use crate::cluster_status;
+use crate::cmd::{drain, scheduler};
 use crate::connection::Connection;
 use crate::machine::{Machine, Role, SshFlags};
 use crate::object::{ObjectKind, bare_name};
@@ -52,7 +53,7 @@ pub(crate) struct Args {
 
 pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> Result<()> {
     let client = &connection.client()?;
-    let status = cluster::best_status(client).await?.1;
+    let status = cluster_status::best_status(client).await?.1;
     let name = bare_name(ObjectKind::Node, &args.node)?;
     let node = if args.no_ssh { Some(client.get(&name).await?) } else { client.find::<Node>(&name).await? };
     let machine =

@@ -1,5 +1,6 @@
 //! Parsers for the `run` flags that accept `docker run` syntax.
 
+use crate::env_var::parse_env_var;
 use anyhow::Context;
 use dray_model::resources::{MemoryBytes, QuantityError};
 use dray_proto::v1::EnvVar;
@@ -24,10 +25,10 @@ pub(super) fn environment(files: &[PathBuf], flags: &[String]) -> anyhow::Result
         let lines =
             text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#'));
         // As in Docker, quotes are part of the value, and a bare name that isn't set locally is skipped.
-        all.extend(lines.filter_map(|line| super::parse_env_var(line).ok()));
+        all.extend(lines.filter_map(|line| parse_env_var(line).ok()));
     }
     for flag in flags {
-        all.push(super::parse_env_var(flag)?);
+        all.push(parse_env_var(flag)?);
     }
     let mut unique: Vec<EnvVar> = Vec::new();
     for variable in all {

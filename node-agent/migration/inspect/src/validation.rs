@@ -116,3 +116,7 @@ fn check_lock(&HeldLock { process, fd, lock, .. }: &HeldLock) -> Result<(), Imag
     require!(is_possible, "process {process} has a file lock with an invalid descriptor or range");
     Ok(())
 }
+
+fn failed<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> ImageValidationError {
+    move |cause| ImageValidationError::Io { path: path.to_owned(), cause: cause.into() }
+}

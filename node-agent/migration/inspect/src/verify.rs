@@ -23,6 +23,7 @@ mod ipc;
 mod multicast;
 mod options;
 mod peers;
+mod poll;
 mod reapply;
 mod root;
 mod semaphores;
@@ -228,7 +229,7 @@ impl RestoreVerifier {
         let is_closed = |difference: &Difference<'_>| {
             spec.connections == TcpRestoreMode::Close
                 && matches!(difference.row, Row::Sockets | Row::Queues | Row::SocketOptions)
-                && inspect::sockets::was_connection(expected, difference.subject)
+                && inspect::objects::sockets::was_connection(expected, difference.subject)
         };
         let is_unwanted = |difference: &Difference<'_>| {
             let is_excused = difference.is_rounding()

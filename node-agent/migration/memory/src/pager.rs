@@ -30,6 +30,7 @@
 
 mod absent;
 mod attach;
+mod error;
 mod fetch;
 mod missing;
 mod present;
@@ -60,8 +61,8 @@ use dray_process::error::chain;
 use absent::AbsentPages;
 pub use attach::AttachError;
 use attach::{Attached, RestoredProcess};
+pub use error::ServeError;
 use fetch::Fetcher;
-pub use serve::ServeError;
 use serve::{FaultServer, PagerStats};
 
 /// Maximum size of an encoded [`PagerReport`].

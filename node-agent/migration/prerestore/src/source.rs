@@ -1,5 +1,6 @@
 //! The source's side: scans a task's containers, and sends what their copies lack.
 
+mod check;
 mod describe;
 mod follower;
 mod private;

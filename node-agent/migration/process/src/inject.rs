@@ -149,3 +149,10 @@ fn run_session<T, E: From<InjectError>>(
     session.finish()?;
     done
 }
+
+fn trace_error(pid: i32, operation: &'static str, cause: io::Error) -> InjectError {
+    if cause.raw_os_error() == Some(libc::ESRCH) {
+        return InjectError::Exited { pid };
+    }
+    InjectError::Trace { pid, operation, cause }
+}

@@ -28,7 +28,7 @@ pub enum AttachPacket<'a> {
 
 impl<'a> AttachPacket<'a> {
     /// Maximum size of an encoded packet.
-    pub const BYTES_MAX: usize = super::output::LINE_BYTES_MAX + 1;
+    pub const BYTES_MAX: usize = super::log::LINE_BYTES_MAX + 1;
 
     /// Decodes a packet. Returns `None` for the empty packet that marks the end of the connection.
     #[must_use]

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use rustix::io::Errno;
 use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with, tee};
 
-use super::output::set_pipe_owner;
+use super::pipe_owner::set_pipe_owner;
 
 #[derive(Debug)]
 pub(super) struct StdinPipe {

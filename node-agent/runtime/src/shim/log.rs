@@ -21,6 +21,9 @@ use serde::Serialize;
 use super::journal::Journal;
 use crate::bundle::LogLimits;
 
+/// Maximum text length of a log record. Longer lines are split into several records.
+pub(super) const LINE_BYTES_MAX: usize = 16 << 10;
+
 /// Lists the log files in `dir`, keyed by starting offset. Empty if the directory does not exist.
 pub fn log_files(dir: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
     let entries = match fs::read_dir(dir) {

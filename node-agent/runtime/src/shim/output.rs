@@ -11,16 +11,12 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
-use rustix::fs::{Mode, fchmod, fchown};
 use rustix::pipe::{PipeFlags, pipe_with};
-use rustix::process::{Gid, Uid};
 
 use super::attached::{AttachPacket, AttachedClients};
 use super::input::StdinPipe;
-use super::log::LogWriter;
-
-/// Maximum text length of a log record. Longer lines are split into several records.
-pub(super) const LINE_BYTES_MAX: usize = 16 << 10;
+use super::log::{LINE_BYTES_MAX, LogWriter};
+use super::pipe_owner::set_pipe_owner;
 
 /// Maximum consecutive reads from a container's stdout or stderr before switching to the other. Enough to
 /// drain a pipe of default size.
@@ -268,12 +264,6 @@ fn pipe(owner: u32) -> io::Result<(OwnedFd, OwnedFd)> {
     rustix::io::ioctl_fionbio(&ours, true)?;
     set_pipe_owner(&theirs, owner)?;
     Ok((ours, theirs))
-}
-
-/// Changes a pipe's owner to the container's root and lets all container users open it.
-pub(super) fn set_pipe_owner(pipe: &OwnedFd, owner: u32) -> io::Result<()> {
-    fchown(pipe, Some(Uid::from_raw(owner)), Some(Gid::from_raw(owner)))?;
-    Ok(fchmod(pipe, Mode::from_raw_mode(0o666))?)
 }
 
 /// Returns a pipe's inode, by which a checkpoint identifies it.

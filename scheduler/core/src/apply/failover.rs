@@ -4,8 +4,8 @@
 use super::abort::abort_of_task;
 use super::stale;
 use super::volume_bases::{self, keep_or_discard};
-use super::volume_replicas::{release_replicas, require_fresh_snapshot};
-use super::volumes::{detach, detach_with_warning, existing_group};
+use super::volume_replicas::{existing_group, release_replicas, require_fresh_snapshot};
+use super::volumes::{detach, detach_with_warning, put_without_replicas};
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::State;
@@ -68,10 +68,30 @@ fn check_has_ended(state: &State, id: &TaskId, primary: &Node) -> Result<(), Str
     }
 }
 
+/// Detaches the volumes of a deleted node from their tasks. The volume records are kept in case the disk
+/// turns up again. The tasks fail over to volume replicas if there are any.
+pub(super) fn forget_node(state: &mut State, node: &NodeName) {
+    state.forget_discarded_volumes(node);
+    for volumes in VolumeGroup::on_node(state, node).map(|group| group.to_vec()).collect::<Vec<_>>() {
+        match volumes[0].id.is_detached() {
+            true => put_without_replicas(state, volumes),
+            // The task may have kept writing, cut off from the cluster, until the machine was shut down.
+            false => recover_volumes(state, &volumes[0].id.task, state.clock_ms()),
+        }
+    }
+    let is_concerned =
+        |volume: &&Volume| volume.copy_on(node).is_some() || volume.destination.as_ref() == Some(node);
+    for mut volume in state.volumes().records().values().filter(is_concerned).cloned().collect::<Vec<_>>() {
+        forget_copy(&mut volume, node);
+        volume.destination.take_if(|destination| destination == node);
+        state.put_volume(volume);
+    }
+}
+
 /// Recovers a task's volumes after their node is lost: promotes their replicas to primary if these are
 /// complete, and otherwise recreates all the volumes empty. The lost node's volumes are kept in case it comes
 /// back. `ended_ms` is the latest time at which the task may have written.
-pub(super) fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
+fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
     // A migration may be writing to the replica.
     if let Some(task) = state.task(slot).cloned() {
         abort_of_task(state, &task, "the task's volumes are failing over");
@@ -158,7 +178,7 @@ pub(super) fn follow_task(state: &mut State, migration: &Migration) {
 }
 
 /// Removes the copy on `node` from a volume's record, without discarding it.
-pub(super) fn forget_copy(volume: &mut Volume, node: &NodeName) {
+fn forget_copy(volume: &mut Volume, node: &NodeName) {
     volume.replica.take_if(|replica| replica.node == *node);
     volume.retired_replica.take_if(|replica| replica.node == *node);
     volume_bases::take(volume, node);

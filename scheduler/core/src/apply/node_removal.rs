@@ -4,7 +4,7 @@
 //! for it. It also still counts toward the cluster's size, and the leader declares a node lost only while it
 //! hears from half of all nodes.
 
-use super::{checkpoints, daemons, images, report, trust, volumes};
+use super::{checkpoints, daemons, failover, images, migration_progress, trust};
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
@@ -60,10 +60,10 @@ pub(super) fn remove(state: &mut State, name: &NodeName) -> OpResult {
     for task in owned_tasks(state, name) {
         state.epoch_grants_mut().release(&task);
     }
-    report::forget_node(state, name);
+    migration_progress::forget_node(state, name);
     images::forget_holder(state, name);
     checkpoints::forget_holder(state, &node);
-    volumes::forget_node(state, name);
+    failover::forget_node(state, name);
     state.remove_node(&node);
     trust::mark_deleted(state, name);
     daemons::reassign_slots(state);

@@ -1,7 +1,8 @@
 //! Node lifecycle: registration, loss, labels, taints, cordoning and draining.
 
 use super::abort::abort_where;
-use super::checkpoints::{fail_where, restore_after_reboot};
+use super::checkpoint_restore::restore_after_reboot;
+use super::checkpoints::fail_where;
 use super::cluster_version::init_witnesses;
 use super::daemons;
 use super::volume_replicas::require_fresh_snapshot;

@@ -1,6 +1,6 @@
 //! Stores and deletes declarative objects.
 
-use super::{namespaces, users};
+use super::{namespace_deletion, users};
 use crate::command::StatusUpdate;
 use crate::floating_ips;
 use crate::outcome::{OpResult, Reply, WorkloadChange};
@@ -77,7 +77,7 @@ pub(super) fn delete(state: &mut State, key: &String) -> OpResult {
     let object =
         state.objects().get(key).cloned().ok_or_else(|| Refusal::UnknownObject { key: key.clone() })?;
     if object.definition.spec.kind() == ObjectSpec::NAMESPACE {
-        return namespaces::delete(state, object);
+        return namespace_deletion::delete(state, object);
     }
     check_change(state, &object.definition, None)?;
     state.remove_object(key);

@@ -2,7 +2,7 @@
 
 use super::abort::abort_of_task;
 use super::checkpoints::fail_of_task;
-use super::report::{cancel_target_work, finish_all};
+use super::migration_progress::{cancel_target_work, finish_all};
 use super::{stale, volumes};
 use crate::checkpoints::{StartSource, start_source};
 use crate::outcome::{OpResult, Reply};

@@ -6,8 +6,8 @@
 
 use super::stale;
 use super::volume_bases::{self, keep_or_discard};
-use super::volumes::existing_group;
 use crate::outcome::{OpResult, Reply};
+use crate::refusal::Refusal;
 use crate::state::State;
 use crate::volume_replication::VolumeGroup;
 use dray_model::assignment::{ReplicaReport, ReplicationOutcome};
@@ -202,4 +202,8 @@ fn set_error(state: &mut State, volume: Volume, reason: &str) {
         state.warn(&volume.id, "ReplicaBehind", message);
     }
     state.put_volume(Volume { replication_error: Some(reason.to_owned()), ..volume });
+}
+
+pub(super) fn existing_group<'a>(state: &'a State, id: &VolumeId) -> Result<VolumeGroup<'a>, Refusal> {
+    Ok(VolumeGroup::of(state, state.require_volume(id)?))
 }

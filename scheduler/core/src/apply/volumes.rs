@@ -7,17 +7,15 @@
 //!                   '-> detached: the slot continues without it; it is kept under another name
 //! ```
 
-use super::failover::{forget_copy, recover_volumes};
 use super::namespaces::check_within;
 use super::volume_bases;
 use super::volume_expansion::expanded;
-use super::volume_replicas::{open_for_writing, release_replicas};
+use super::volume_replicas::{existing_group, open_for_writing, release_replicas};
 use crate::command::ImportedVolume;
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
-use crate::volume_replication::VolumeGroup;
 use dray_model::ids::{Epoch, NodeName, TaskId, WorkloadName};
 use dray_model::spec::Template;
 use dray_model::task::DesiredState;
@@ -89,7 +87,7 @@ pub(super) fn detach(state: &mut State, volumes: Vec<Volume>) -> Vec<VolumeId> {
 
 /// Stores the records of one task's volumes without their replicas. The replica of a volume on an unreachable
 /// node may be the only remaining data, so it is kept as a separate volume.
-fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
+pub(super) fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
     let mut rescued: BTreeMap<(NodeName, u64), Vec<Volume>> = BTreeMap::new();
     for mut volume in volumes {
         let is_lost = !state.is_ready(&volume.node);
@@ -176,26 +174,6 @@ pub(super) fn delete_of(state: &mut State, workload: &WorkloadName) {
     let theirs = state.volumes().records().values().filter(|volume| volume.id.task.workload == *workload);
     for volume in theirs.cloned().collect::<Vec<_>>() {
         remove(state, volume);
-    }
-}
-
-/// Detaches the volumes of a deleted node from their tasks. The volume records are kept in case the disk
-/// turns up again. The tasks fail over to volume replicas if there are any.
-pub(super) fn forget_node(state: &mut State, node: &NodeName) {
-    state.forget_discarded_volumes(node);
-    for volumes in VolumeGroup::on_node(state, node).map(|group| group.to_vec()).collect::<Vec<_>>() {
-        match volumes[0].id.is_detached() {
-            true => put_without_replicas(state, volumes),
-            // The task may have kept writing, cut off from the cluster, until the machine was shut down.
-            false => recover_volumes(state, &volumes[0].id.task, state.clock_ms()),
-        }
-    }
-    let is_concerned =
-        |volume: &&Volume| volume.copy_on(node).is_some() || volume.destination.as_ref() == Some(node);
-    for mut volume in state.volumes().records().values().filter(is_concerned).cloned().collect::<Vec<_>>() {
-        forget_copy(&mut volume, node);
-        volume.destination.take_if(|destination| destination == node);
-        state.put_volume(volume);
     }
 }
 
@@ -300,8 +278,4 @@ fn check_attach(state: &State, swaps: &[(Volume, VolumeId)]) -> Result<(), Refus
         }
     }
     Ok(())
-}
-
-pub(super) fn existing_group<'a>(state: &'a State, id: &VolumeId) -> Result<VolumeGroup<'a>, Refusal> {
-    Ok(VolumeGroup::of(state, state.require_volume(id)?))
 }

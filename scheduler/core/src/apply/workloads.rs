@@ -3,9 +3,9 @@
 use super::checkpoints::forget_failed;
 use super::daemons::{assign_slots, reassign_slots_of};
 use super::jobs::put_run;
+use super::revisions::put_revision;
 use super::spec_diff::changed_fields;
-use super::updates::put_revision;
-use super::{network, secrets, volume_expansion, volumes};
+use super::{network, secret_checks, volume_expansion, volumes};
 use crate::outcome::{OpResult, Reply, WorkloadChange};
 use crate::place::{TaskRequirements, capacity_warning, check_capacity, rule_warnings};
 use crate::refusal::Refusal;
@@ -320,7 +320,7 @@ fn warnings(
     }
     warnings.extend(rule_warnings(state, name, new));
     warnings.extend(volume_warnings(state, name, old, new));
-    warnings.extend(secrets::warnings(old, new));
+    warnings.extend(secret_checks::warnings(old, new));
     warnings.extend(ingress::warning(state, new));
     warnings.extend(floating_ips::warning(new));
     if old.is_none() {
@@ -449,7 +449,7 @@ pub(super) fn editable(state: &State, name: &WorkloadName) -> Result<Workload, R
 /// Refuses a task template that couldn't run on any node. In a cluster without nodes, the checks for
 /// container images and node capacity are skipped and the tasks stay pending.
 pub(super) fn check_feasible(state: &State, template: &Template) -> Result<(), Refusal> {
-    secrets::check_sources(state, template)?;
+    secret_checks::check_sources(state, template)?;
     if state.nodes().is_empty() {
         return Ok(());
     }

@@ -8,7 +8,7 @@ use crate::load::ClusterLoad;
 use crate::outcome::BlockedTask;
 use crate::place::{
     ClusterSnapshot, Constraints, Horizon, LinkRates, MigrationRequest, Ranking, best_tracking,
-    check_preflight, migration_constraints, transfer_time,
+    check_affinity, check_preflight, check_selector, check_taints, migration_constraints, transfer_time,
 };
 use crate::state::State;
 use dray_model::balancer::BalancerSettings;
@@ -243,10 +243,7 @@ impl<'a> Planner<'a> {
             self.state.workload(other).is_some_and(|other| other.spec.template.affinity.with.contains(name))
         };
         let is_last = self.snapshot.count(node, name, Horizon::AfterDepartures) <= 1;
-        self.snapshot
-            .workloads_on(node)
-            .find(follows)
-            .filter(|_| is_last && !super::rules::is_misplaced(self.state, task))
+        self.snapshot.workloads_on(node).find(follows).filter(|_| is_last && !is_misplaced(self.state, task))
     }
 
     /// Whether the balancer may use `target` for a task. The node must already have been ranked or have
@@ -323,6 +320,15 @@ impl<'a> Planner<'a> {
             self.plan.blocked.push(BlockedTask { task: task.id.clone(), reason });
         }
     }
+}
+
+/// Whether a task's node violates its node selector, required node affinity or tolerations.
+pub(super) fn is_misplaced(state: &State, task: &Task) -> bool {
+    state.node_of(task).zip(state.template_of(task)).is_some_and(|(node, template)| {
+        check_selector(&template.node_selector, node).is_err()
+            || check_affinity(&template.affinity, node).is_err()
+            || check_taints(&template.tolerations, node).is_err()
+    })
 }
 
 /// Returns the nodes that recently failed to prepare migrations for at least two tasks. Otherwise an empty

@@ -1,11 +1,9 @@
 //! Enforces placement rules for running tasks. When a change to labels, taints, nodes or other tasks violates
 //! a rule, a migration restores it.
 
-use super::planner::Planner;
+use super::planner::{Planner, is_misplaced};
 use crate::load::COST_KNEE;
-use crate::place::{
-    Constraints, Ranking, SoftRuleScore, TaskRequirements, check_affinity, check_selector, check_taints,
-};
+use crate::place::{Constraints, Ranking, SoftRuleScore, TaskRequirements};
 use crate::refusal::PlacementBlocker;
 use crate::state::State;
 use dray_model::balancer::BalancerMode;
@@ -63,15 +61,6 @@ fn running<'a>(
         .tasks_of(&workload.name)
         .filter(|task| task.observed.phase == TaskPhase::Running && task.migration.is_none());
     tasks.filter_map(|task| Some((task, state.node_of(task).filter(|node| !node.draining)?)))
-}
-
-/// Whether a task's node violates its node selector, required node affinity or tolerations.
-pub(super) fn is_misplaced(state: &State, task: &Task) -> bool {
-    state.node_of(task).zip(state.template_of(task)).is_some_and(|(node, template)| {
-        check_selector(&template.node_selector, node).is_err()
-            || check_affinity(&template.affinity, node).is_err()
-            || check_taints(&template.tolerations, node).is_err()
-    })
 }
 
 /// Checks that a task's current node meets its hard placement rules.

@@ -1,6 +1,6 @@
 //! Talks to the running Caddy, through the agent of its node.
 
-use super::certificates;
+use super::certificates::{self, ERROR_BYTES_MAX};
 use crate::nodes::agents::AgentChannels;
 use anyhow::{Context as _, Result, bail};
 use dray_model::event::shorten;
@@ -23,7 +23,6 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const LOG_LINES: u64 = 500;
 /// How much of a node's response is read.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
-pub(super) const ERROR_BYTES_MAX: usize = 400;
 
 /// The ingress's ready task.
 pub(super) struct Caddy {

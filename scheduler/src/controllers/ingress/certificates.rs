@@ -1,12 +1,13 @@
 //! Reads certificates, and what Caddy's log says about obtaining them.
 
-use super::caddy::ERROR_BYTES_MAX;
 use dray_model::event::shorten;
 use dray_model::ingress::Certificate;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::parse_x509_pem;
+
+pub(super) const ERROR_BYTES_MAX: usize = 400;
 
 /// Re-encodes a user's certificates and key, so that Caddy's parser can't find others in them than [`names`].
 pub(super) fn bundle(chain: &[u8], key: &[u8]) -> Option<Vec<u8>> {

@@ -8,7 +8,6 @@ use super::diag::UnixSocket;
 use super::facts::{ContainerFacts, Descriptor, Device, Mapping, Mount, ProcessFacts, SocketFacts, Storage};
 use super::freeze_time::ObjectCounts;
 use super::report::{Blocker, ProcessCondition, UnsupportedObject};
-pub(super) use conditions::QUEUED_SIGNALS_MAX;
 use dray_fixups::locks;
 use dray_memory::dirty::PRECOPIED_FILE_BYTES_MIN;
 

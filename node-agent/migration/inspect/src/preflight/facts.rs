@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{major, minor, statfs};
 
 use super::diag::{AcceptQueue, UnixSocket};
-use super::evaluate::QUEUED_SIGNALS_MAX;
 use super::report::{Blocker, Name};
 use super::target::kibibytes;
 pub(super) use budget::MemoryBudget;
@@ -25,6 +24,8 @@ mod budget;
 mod descriptor;
 mod memory;
 
+/// Maximum number of queued signals per user that still allows a migration.
+pub(super) const QUEUED_SIGNALS_MAX: u64 = 10_000;
 /// Namespace types that all processes of a container must share.
 const SHARED_NAMESPACES: [&str; 7] = ["user", "net", "pid", "ipc", "uts", "cgroup", "time"];
 /// Namespace types for which a process can have a separate namespace for its children (`*_for_children`).

@@ -9,9 +9,8 @@ use std::path::Path;
 
 use dray_criu::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, RawMessage};
 
-use super::images::failed;
 use super::schema::{self, Schema};
-use super::{ImageValidationError, require};
+use super::{ImageValidationError, failed, require};
 
 // The fields that say how much follows an entry.
 const QUEUED_BYTES: u32 = 2;

@@ -3,12 +3,12 @@
 use dray_criu::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, RawMessage};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use super::format::{self, Layout};
-use super::{AddedRestriction, ImageValidationError, require};
+use super::{AddedRestriction, ImageValidationError, failed, require};
 
 /// Files that Dray adds to the CRIU image directory. CRIU ignores them.
 const OWN_FILES: [&str; 3] = ["dray.json", crate::manifest::SNAPSHOT_FILE, crate::manifest::CONTENTS_FILE];
@@ -150,8 +150,4 @@ fn kind(name: &str) -> &str {
     let numbered =
         name.rsplit_once('-').filter(|(_, number)| number.bytes().all(|digit| digit.is_ascii_hexdigit()));
     numbered.map_or(name, |(kind, _)| kind)
-}
-
-pub(super) fn failed<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> ImageValidationError {
-    move |cause| ImageValidationError::Io { path: path.to_owned(), cause: cause.into() }
 }

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags, fstatvfs, open};
 
-use super::images::{ImageDir, failed};
+use super::images::ImageDir;
 use super::paths::{MountContent, MountEntry, MountTree};
-use super::{AddedRestriction, ImageValidationError, KernelMount, RestoreSecurityContext, require};
+use super::{AddedRestriction, ImageValidationError, KernelMount, RestoreSecurityContext, failed, require};
 use crate::manifest::mount_key;
 use crate::spec::RestoreSpec;
 use dray_criu::wire::{MalformedMessage, RawMessage};

@@ -13,8 +13,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, openat2, readlinkat, statat};
 use rustix::io::Errno;
 
-use super::images::failed;
-use super::{ImageValidationError, require};
+use super::{ImageValidationError, failed, require};
 
 /// Suffix with which CRIU temporarily renames a file that occupies the path of a deleted Unix socket. That
 /// file may be a symlink.

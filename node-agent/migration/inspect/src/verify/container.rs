@@ -7,9 +7,10 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{FileType, Stat};
+use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, Stat, open, openat2};
 
 use super::snapshot::{FactSubject, Snapshot};
+use dray_linux::mount_view::MountView;
 use dray_linux::process::{duplicate_fd, pidfd};
 use dray_memory::dirty::processes;
 use dray_process::freezer::Freezer;
@@ -175,4 +176,11 @@ pub(super) fn inspect_each<T: Sync, R: Send>(
         .into_iter()
         .map(merge)
         .collect())
+}
+
+/// Opens a directory of the container, without following links.
+pub(super) fn directory(init: i32, path: &str) -> io::Result<OwnedFd> {
+    let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let root = open(MountView::of(init)?.root(), flags, Mode::empty())?;
+    Ok(openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS)?)
 }

@@ -13,7 +13,8 @@ use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl, fstat};
 use super::Row;
 use super::container::Container;
 use super::inspect::FIRST_DESCRIPTOR;
-use super::inspect::objects::{INPUT_IS_OPEN, ProcessFd, events};
+use super::inspect::objects::{INPUT_IS_OPEN, ProcessFd};
+use super::poll::events;
 use super::snapshot::{FactSubject, OBJECT, Snapshot};
 use dray_process::inject::{InjectError, InjectionSession, inject_syscalls};
 

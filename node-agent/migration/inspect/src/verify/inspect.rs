@@ -12,7 +12,6 @@ mod mappings;
 pub(super) mod namespaces;
 pub(super) mod objects;
 pub(super) mod process;
-pub(super) mod sockets;
 pub(super) mod threads;
 
 use std::collections::BTreeMap;

@@ -16,9 +16,8 @@ use std::path::PathBuf;
 
 use super::Row;
 use super::container::Container;
-use super::inspect::sockets::BACKLOG;
 use super::options::Socket;
-use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
+use super::snapshot::{BACKLOG, Fact, FactSubject, Snapshot, join_values};
 use dray_linux::bpf::{self, insn};
 use dray_process::inject::{InjectionSession, inject_syscalls};
 use dray_process::sys::socket;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{FileExt, fchown};
@@ -20,12 +20,13 @@ use rustix::net::{connect, connect_unspec, getsockname};
 use rustix::process::Pid;
 use rustix::thread::{CapabilitySet, CpuSet, capabilities, sched_setaffinity, set_capabilities};
 
-use super::container::Container;
-use super::inspect::namespaces::{LINK, directory};
+use super::container::{Container, directory};
+use super::inspect::namespaces::LINK;
+use super::inspect::objects::sockets::ERROR;
 use super::inspect::process::{COREDUMP_FILTER, LIMITS};
-use super::inspect::sockets::ERROR;
 use super::inspect::threads::{CPU_AFFINITY, IO_PRIORITY, TIMER_SLACK};
 use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
+use super::watches::read_all_but;
 use super::{Row, ipc, multicast, options, timers};
 use crate::proc::{Fields, ProcDir};
 use dray_linux::process::on_own_thread;
@@ -253,9 +254,4 @@ fn overflow(queue: &File, scratch: &Path) -> io::Result<()> {
     inotify::remove_watch(queue, watch)?;
     filled?;
     read_all_but(EVENT_BYTES, queue)
-}
-
-pub(super) fn read_all_but(bytes: u64, queue: &File) -> io::Result<()> {
-    let before = ioctl_fionread(queue)?.saturating_sub(bytes);
-    io::copy(&mut queue.take(before), &mut io::sink()).map(drop)
 }

@@ -4,8 +4,7 @@
 use std::io;
 
 use super::Row;
-use super::container::Container;
-use super::inspect::namespaces::directory;
+use super::container::{Container, directory};
 use super::inspect::process::ROOT;
 use super::snapshot::{FactSubject, Snapshot};
 use dray_linux::mount_view::is_chrooted;

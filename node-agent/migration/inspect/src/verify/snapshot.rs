@@ -22,6 +22,8 @@ use dray_process::vmas::VM_FLAG_NAMES;
 pub(super) const NAME: &str = "name";
 pub(super) const OBJECT: &str = "object";
 
+pub(super) const BACKLOG: &str = "the backlog";
+
 /// Maximum number of characters of a recorded property's name or value to show in an error message.
 const SHOWN_CHARACTERS_MAX: usize = 100;
 

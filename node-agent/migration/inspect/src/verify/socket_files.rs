@@ -16,8 +16,7 @@ use std::{fs, io};
 use rustix::fs::{AtFlags, Dir, FileType, Stat, fstat, statat};
 
 use super::Row;
-use super::container::Container;
-use super::inspect::namespaces::directory;
+use super::container::{Container, directory};
 use super::snapshot::{Fact, FactSubject, Snapshot};
 use crate::proc::ProcDir;
 use dray_criu::image::MAGIC_BYTES;

@@ -12,7 +12,7 @@ use rustix::event::PollFlags;
 
 use super::Row;
 use super::container::Side;
-use super::inspect::objects::events;
+use super::poll::events;
 use super::snapshot::{Fact, FactSubject, Snapshot};
 use dray_process::sys::timer::{self, NEVER};
 

@@ -16,8 +16,7 @@ use rustix::fs::{OFlags, SeekFrom, fcntl_getfl, fcntl_setfl, seek};
 use rustix::io::Errno;
 
 use super::Row;
-use super::container::{Container, Process};
-use super::inspect::namespaces::directory;
+use super::container::{Container, Process, directory};
 use super::snapshot::{FactSubject, Snapshot};
 use crate::proc::ProcDir;
 use dray_linux::process::{duplicate_fd, pidfd};

@@ -2,15 +2,15 @@
 //! a symlink, so that systemd would miss a change of `/etc/localtime`.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use rustix::fs::inotify::{self, WatchFlags};
+use rustix::io::ioctl_fionread;
 
 use super::Row;
-use super::container::Container;
-use super::inspect::namespaces::directory;
-use super::reapply::read_all_but;
+use super::container::{Container, directory};
 use super::snapshot::{FactSubject, Snapshot};
 use crate::proc::ProcDir;
 use dray_fixups::watches;
@@ -65,6 +65,11 @@ pub(super) fn restore(had: &Snapshot, container: &Container) -> io::Result<()> {
     }
 
     Ok(())
+}
+
+pub(super) fn read_all_but(bytes: u64, queue: &File) -> io::Result<()> {
+    let before = ioctl_fionread(queue)?.saturating_sub(bytes);
+    io::copy(&mut queue.take(before), &mut io::sink()).map(drop)
 }
 
 impl Watch {

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
 use super::page_checksums::{page_checksum, zero_page_checksum};
+use super::read::read_padded;
 use dray_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
 use dray_process::sys::mapped::MappedFile;
 use dray_process::threads::map_in_parallel;
@@ -146,21 +146,6 @@ fn next_data(file: &File, within: Range<usize>) -> io::Result<Option<Range<usize
     let end = seek(SeekFrom::Hole(start))?.unwrap_or(start);
     let data = bytes_to_pages(start)..bytes_to_pages(end.next_multiple_of(PAGE_BYTES)).min(within.end);
     Ok(Some(data).filter(|data| !data.is_empty()))
-}
-
-/// Fills `buffer` from the file at `offset`, padding with zeros past the end of the file.
-pub(super) fn read_padded(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-    let mut filled = 0;
-    while filled < buffer.len() {
-        match file.read_at(&mut buffer[filled..], offset + filled as u64)? {
-            0 => {
-                buffer[filled..].fill(0);
-                return Ok(());
-            }
-            more => filled += more,
-        }
-    }
-    Ok(())
 }
 
 /// Converts bytes to pages.

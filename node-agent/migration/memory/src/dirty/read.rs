@@ -9,7 +9,6 @@ use std::os::unix::fs::FileExt;
 
 use thiserror::Error;
 
-use super::file_checksums::read_padded;
 use dray_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
 
 /// Maximum number of bytes per read of another process's memory. They fit in the CPU's cache.
@@ -115,6 +114,21 @@ pub fn read_file_pages<E>(
         read.deliver(piece, &buffer, (&none, &none), sink)?;
     }
     Ok(read)
+}
+
+/// Fills `buffer` from the file at `offset`, padding with zeros past the end of the file.
+pub(super) fn read_padded(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<()> {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        match file.read_at(&mut buffer[filled..], offset + filled as u64)? {
+            0 => {
+                buffer[filled..].fill(0);
+                return Ok(());
+            }
+            more => filled += more,
+        }
+    }
+    Ok(())
 }
 
 /// Allocates no more than needed, because in the freeze each page of the buffer costs a page fault.

@@ -18,7 +18,7 @@ use dray_process::ranges::Span;
 use dray_process::sys::fork::adopt;
 
 use super::absent::AbsentPages;
-use super::serve::ServeError;
+use super::error::ServeError;
 use super::supply::{PageRequest, PageResponse, PagerConnection};
 
 /// Fetches missing memory pages from a post-copy migration's source node, through the local node agent.

@@ -5,21 +5,20 @@ mod copy;
 mod events;
 
 use std::collections::BTreeSet;
-use std::io;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use rustix::event::Timespec;
 use rustix::io::Errno;
-use thiserror::Error;
 
 use crate::pages::{Extent, UnsealedStore};
 use dray_process::ranges::Span;
 use dray_process::sys::uffd::Uffd;
 
+use super::error::ServeError;
 use super::fetch::Fetcher;
 use super::space::{AddressSpace, FAULT_WINDOW_BYTES, FaultAction};
-use copy::{FillOutcome, OUT_OF_MEMORY_TIMEOUT, classify, fill_error};
+use copy::{FillOutcome, classify, fill_error};
 use dray_linux::process::has_exited;
 use events::{PRUNE_THRESHOLD_MIN, memory_budget};
 
@@ -50,34 +49,6 @@ impl PollTimeout {
         };
         Timespec { tv_sec: 0, tv_nsec }
     }
-}
-
-/// A fatal error while filling a restored container's memory. The container can't continue running.
-#[derive(Debug, Error)]
-pub enum ServeError {
-    #[error("failed to access the store of received memory pages")]
-    Store(#[source] io::Error),
-    #[error("failed to read page fault events")]
-    ReadEvents(#[source] io::Error),
-    /// The kernel refused to copy a page into the restored process.
-    #[error("failed to load the restored process's memory at {address:#x}")]
-    Fill {
-        address: u64,
-        #[source]
-        cause: io::Error,
-    },
-    /// The memory pages that remain on the migration's source node can no longer be fetched.
-    #[error("the container's memory is lost: {0}")]
-    Lost(String),
-    /// The container stayed out of memory for longer than [`OUT_OF_MEMORY_TIMEOUT`].
-    #[error("failed to load memory pages: the container was out of memory for {} s", OUT_OF_MEMORY_TIMEOUT.as_secs())]
-    NoMemory,
-    /// The bookkeeping of the pager (userfaultfd handler) exceeded its memory budget. It has a budget because
-    /// it isn't charged to the container's memory limit.
-    #[error(
-        "the userfaultfd handler exceeded its memory budget: the container forked or changed its mappings too often before its memory was loaded"
-    )]
-    TooManyChanges,
 }
 
 /// Counts the pages that the pager (userfaultfd handler) has filled and the page faults it has handled.

@@ -3,7 +3,7 @@
 use dray_process::kernel::KernelStruct;
 use serde::{Deserialize, Serialize};
 
-use super::read::RawFile;
+use super::survey::RawFile;
 use crate::error::{Result, Unsupported, require};
 use crate::script::{Script, call};
 

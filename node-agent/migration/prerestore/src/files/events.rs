@@ -8,7 +8,7 @@ use dray_process::kernel::{KernelStruct, read_kernel};
 use dray_process::sys::timer;
 use serde::{Deserialize, Serialize};
 
-use super::read::RawFile;
+use super::survey::RawFile;
 use crate::container::words;
 use crate::error::{Error, Result, Unsupported, require};
 use crate::script::{Script, call};

@@ -6,11 +6,12 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use super::Stage;
-use super::read::RawFile;
 use super::socket::{
-    BUFFER_BYTES_MAX, CLOSED, ESTABLISHED, LISTENING, RawSocket, SO_BUF_LOCK, Settings, require_unset,
+    BUFFER_BYTES_MAX, CLOSED, ESTABLISHED, LISTENING, RawSocket, SO_BUF_LOCK, encode, require_unset,
     resize_buffers, set_flag,
 };
+use super::socket_settings::Settings;
+use super::survey::RawFile;
 use super::tcp::{self, Connection, SYN_SENT};
 use crate::error::{Result, Unsupported, require};
 use crate::script::{Script, call};
@@ -172,17 +173,6 @@ impl InetSocket {
         }
         resize_buffers(fd, self.buffers, script)?;
         self.settings.set_options(fd, |option| SET_LAST.contains(&option), script)
-    }
-}
-
-/// Returns a `struct sockaddr_in` or `struct sockaddr_in6`.
-pub(super) fn encode(address: SocketAddr) -> Vec<u8> {
-    let port = address.port().to_be_bytes();
-    match address.ip() {
-        IpAddr::V4(ip) => [&libc::AF_INET.to_le_bytes()[..2], &port, &ip.octets(), &[0; 8]].concat(),
-        IpAddr::V6(ip) => {
-            [&libc::AF_INET6.to_le_bytes()[..2], &port, &[0; 4], &ip.octets(), &[0; 4]].concat()
-        }
     }
 }
 

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use dray_process::kernel::{KernelStruct, read_kernel, stat_device};
 use serde::{Deserialize, Serialize};
 
-use super::read::RawFile;
+use super::survey::RawFile;
 use crate::budget::WATCHES_MAX;
 use crate::container::SourceSpec;
 use crate::error::{Error, Result, Unsupported, require};

@@ -8,7 +8,7 @@ use rustix::pipe::{SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, tee};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-use super::read::RawFile;
+use super::survey::RawFile;
 use super::tables::{Place, Tables};
 use crate::credentials::Owner;
 use crate::error::{Error, Result, Unsupported, require};

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::inet::encode;
+use super::socket::encode;
 use crate::error::{Error, Result};
 use crate::script::{Script, call};
 

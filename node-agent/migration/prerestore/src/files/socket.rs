@@ -1,15 +1,12 @@
 //! What all sockets have (socket(7)).
 
-use std::os::fd::{AsFd, OwnedFd};
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::OwnedFd;
 
-use dray_inspect::verify::{Socket, SocketOption};
 use dray_process::kernel::KernelStruct;
 use libc::{AF_INET, AF_INET6, AF_UNIX, IPPROTO_TCP, IPPROTO_UDP, SOCK_DGRAM, SOCK_STREAM};
 use rustix::net::{RecvFlags, recv};
-use serde::{Deserialize, Serialize};
 
-use super::read::RawFile;
-use crate::credentials::Owner;
 use crate::error::{Error, Result, Unsupported, require};
 use crate::script::{CHUNK_BYTES, Script, Step, call};
 
@@ -29,13 +26,7 @@ pub(super) struct RawSocket {
     pub(super) family: i32,
     pub(super) kind: i32,
     pub(super) state: u8,
-    protocol: i32,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Settings {
-    pub(super) owner: Owner,
-    options: Vec<SocketOption>,
+    pub(super) protocol: i32,
 }
 
 impl RawSocket {
@@ -77,54 +68,6 @@ impl RawSocket {
     }
 }
 
-impl Settings {
-    pub(super) fn read(socket: &RawSocket, fd: &OwnedFd, raw: &RawFile<'_>) -> Result<Self> {
-        let RawSocket { sock, family, kind, protocol, state } = socket;
-        require_unset(sock, &["sk_error_queue.qlen", "sk_zckey"])?;
-        // Peeking would move the offset.
-        require(
-            sock.get::<u32>("sk_peek_off")?.cast_signed() < 0,
-            Unsupported::SocketFeature("sk_peek_off"),
-        )?;
-
-        let may_listen_later = *state == CLOSED && !sock.is_set("sk_shutdown")?;
-        let handle = Socket {
-            fd: fd.as_fd(),
-            family: *family,
-            kind: *kind,
-            protocol: *protocol,
-            listens: *state == LISTENING || may_listen_later,
-        };
-        let options = if *protocol == IPPROTO_TCP && *state == ESTABLISHED {
-            raw.survey.option_cache.options(&handle, socket)?
-        } else {
-            handle.options()
-        };
-        if let Some(&SocketOption { level, number, .. }) =
-            options.iter().find(|option| !option.is_unprivileged())
-        {
-            return Err(Unsupported::SocketOption { level, number }.into());
-        }
-        Ok(Self { owner: Owner::of_inode(&raw.inode, raw.survey.spec)?, options })
-    }
-
-    /// Sets the options that `is_due` selects by level and number.
-    pub(super) fn set_options(
-        &self,
-        fd: i32,
-        is_due: impl Fn((i32, i32)) -> bool,
-        script: &mut Script,
-    ) -> Result<()> {
-        for option @ SocketOption { level, number, value } in &self.options {
-            if is_due((*level, *number)) {
-                require(option.is_unprivileged(), Error::Invalid("socket option"))?;
-                call!(script, setsockopt(fd, *level, *number, &value[..], value.len()));
-            }
-        }
-        Ok(())
-    }
-}
-
 pub(super) fn require_unset(of: &KernelStruct, members: &[&'static str]) -> Result<()> {
     members.iter().try_for_each(|member| require(!of.is_set(member)?, Unsupported::SocketFeature(member)))
 }
@@ -163,4 +106,13 @@ pub(super) fn resize_buffers(fd: i32, sizes: Option<[u32; 2]>, script: &mut Scri
         script.push(Step::ResizeBuffers { fd, send_bytes, receive_bytes });
     }
     Ok(())
+}
+
+/// Returns a `struct sockaddr_in` or `struct sockaddr_in6`.
+pub(super) fn encode(address: SocketAddr) -> Vec<u8> {
+    let port = address.port().to_be_bytes();
+    match address.ip() {
+        IpAddr::V4(ip) => [&AF_INET.to_le_bytes()[..2], &port, &ip.octets(), &[0; 8]].concat(),
+        IpAddr::V6(ip) => [&AF_INET6.to_le_bytes()[..2], &port, &[0; 4], &ip.octets(), &[0; 4]].concat(),
+    }
 }

@@ -17,10 +17,9 @@ use rustix::net::sockopt::{set_socket_reuseaddr, socket_reuseaddr};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-use super::inet::encode;
-use super::read::Survey;
 use super::segment::{FIN_AND_ACK, RESET, Segment};
-use super::socket::{ESTABLISHED, RawSocket, peek, send, set_flag, unread_bytes};
+use super::socket::{ESTABLISHED, RawSocket, encode, peek, send, set_flag, unread_bytes};
+use super::survey::Survey;
 use crate::error::{Error, Result, Unsupported, require};
 use crate::script::{Script, call};
 

@@ -18,8 +18,9 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
 use self::queue::Queue;
-use super::read::RawFile;
-use super::socket::{LISTENING, RawSocket, SO_BUF_LOCK, Settings, require_unset, resize_buffers};
+use super::socket::{LISTENING, RawSocket, SO_BUF_LOCK, require_unset, resize_buffers};
+use super::socket_settings::Settings;
+use super::survey::RawFile;
 use super::tables::{Place, Tables};
 use super::{FileId, Object, OpenFile};
 use crate::Id;

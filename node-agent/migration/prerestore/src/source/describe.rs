@@ -1,18 +1,18 @@
 //! Collects the [`State`] from the readers of all kinds of objects.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use dray_inspect::preflight::anonymous_bytes;
 use dray_process::threads::map_in_parallel;
 
 use super::StoppedThreads;
+use super::check::groups;
 use super::follower::{ContainerScan, Follower};
 use crate::aio::AioContext;
 use crate::budget::ZOMBIES_MAX;
-use crate::container::{Container, PidNamespace, Process, SourceSpec};
+use crate::container::{Container, PidNamespace, Process};
 use crate::error::{Result, Unsupported, require};
-use crate::mappings::{LateMemory, Listing};
+use crate::mappings::LateMemory;
 use crate::namespaces::Namespaces;
 use crate::paths::Resolver;
 use crate::process::{Settings, Zombie};
@@ -21,53 +21,16 @@ use crate::shared_memory::SharedState;
 use crate::state::{ProcessState, State};
 use crate::threads::ThreadState;
 use crate::timers::Clocks;
-use crate::tree::{self, Node};
-use crate::unnamed::{self, SmallFile};
+use crate::unnamed::SmallFile;
 use crate::vdso::{self, Proxy, vdso_image};
 use crate::x86_64::Registers;
-use crate::{INIT, Id, files, system_v};
-
-/// `CAP_NET_ADMIN` and `CAP_SYS_ADMIN`, with which a task can change what the target sets up by itself.
-const ADMIN_CAPABILITIES: u64 = 1 << 12 | 1 << 21;
+use crate::{Id, files, system_v};
 
 /// Reads the frozen containers of a task, which share their network and their IPC objects.
 pub(super) struct Describer {
     loopback: files::Loopback,
     segments: system_v::Unclaimed,
     replaces_vdso: bool,
-}
-
-/// Runs the readers that a running container doesn't notice, for their errors.
-pub(super) fn check(container: &Container, spec: &Arc<SourceSpec>) -> Result<()> {
-    let sandbox = &spec.sandbox;
-    let is_ordinary =
-        !sandbox.filters.is_empty() && !sandbox.allows_rseq && sandbox.capabilities & ADMIN_CAPABILITIES == 0;
-    require(is_ordinary, Unsupported::Sandbox)?;
-
-    let resolver = Resolver::new(spec);
-    for process in container.0.values() {
-        // An `exec` command ends before the freeze.
-        require(process.parent != 0 || process.id == INIT, Unsupported::Unsettled)?;
-        for ring in Listing::read(process.pid, &resolver)?.complete()?.aio_rings {
-            AioContext::read(process, ring)?;
-        }
-        Filters::read(process, &resolver)?;
-        Settings::read(process, &resolver)?;
-        ThreadState::read(&process.threads[0], process, spec)?;
-    }
-    // Zombies are left to the freeze. They are short-lived, and each newer child would look like one.
-    groups(container, &[])?;
-    system_v::Unclaimed::read(container.init()?)?;
-    Namespaces::read(container.init()?, &spec.container.mounts)?;
-
-    let mapped = resolver.unnamed_files();
-    files::check(container, &resolver)?;
-    for (inode, file) in resolver.unnamed_files() {
-        if file.directory.is_some() || !mapped.contains_key(&inode) {
-            unnamed::check(&file, spec)?;
-        }
-    }
-    Ok(())
 }
 
 impl Describer {
@@ -222,18 +185,4 @@ fn zombies(container: &Container, namespace: PidNamespace) -> Result<Vec<Process
     require(zombies.len() <= ZOMBIES_MAX, Unsupported::Size)?;
     zombies.sort_by_key(|zombie| zombie.session != zombie.id);
     Ok(zombies)
-}
-
-/// Returns [`State::groups`], if forks can recreate the sessions and the groups.
-fn groups(container: &Container, zombies: &[Process]) -> Result<BTreeMap<Id, Id>> {
-    let all = || container.0.values().chain(zombies);
-    let nodes: BTreeMap<_, _> = all().map(|process| (process.id, Node::of(process))).collect();
-    let order = tree::creation_order(&nodes.iter().map(|(id, node)| (*id, node)).collect());
-    require(order.len() == nodes.len(), Unsupported::Orphan)?;
-
-    let moved = all().filter(|process| process.group != process.session);
-    let groups: BTreeMap<_, _> = moved.map(|process| (process.id, process.group)).collect();
-    let has_left = |leader: &Id| nodes.contains_key(leader) && groups.get(leader) != Some(leader);
-    require(!groups.values().any(has_left), Unsupported::Orphan)?;
-    Ok(groups)
 }

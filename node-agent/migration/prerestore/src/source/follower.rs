@@ -8,9 +8,10 @@ use dray_memory::dirty::WriteTracker;
 use dray_process::threads::map_in_parallel;
 use tracing::instrument;
 
+use super::Sink;
+use super::check::check;
 use super::private::{Mirror, Original};
 use super::shared::SharedFiles;
-use super::{Sink, describe};
 use crate::container::{Container, PidNamespace, Process, SourceSpec};
 use crate::error::{Error, Result, Unsupported, require};
 use crate::mappings::{Backing, Listing};
@@ -53,7 +54,7 @@ impl Follower {
         // What changes while it is read can look like anything, but hardly the same each time.
         let mut reasons = Vec::new();
         while reasons.len() < ATTEMPTS {
-            match describe::check(&source.running_container()?, &source.spec) {
+            match check(&source.running_container()?, &source.spec) {
                 Err(Error::Unsupported(reason)) if reason != Unsupported::Unsettled => reasons.push(reason),
                 Err(Error::Os(cause)) if cause.kind() == ErrorKind::Unsupported => return Err(cause.into()),
                 _ => return Ok(source),

@@ -28,8 +28,8 @@ use rustix::net::{
     socketpair,
 };
 
-use super::tracee::{InjectionSession, locate_instruction, trace_error};
-use super::{InjectError, run_session};
+use super::tracee::{InjectionSession, locate_instruction};
+use super::{InjectError, run_session, trace_error};
 use crate::sys::fork::fork_with;
 use dray_linux::process::{pidfd, wait_readable};
 

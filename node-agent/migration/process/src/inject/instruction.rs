@@ -5,8 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-use super::InjectError;
-use super::tracee::trace_error;
+use super::{InjectError, trace_error};
 use crate::maps::MapsLine;
 
 /// Encoding of the x86-64 `syscall` instruction.

@@ -4,8 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::InjectError;
-use super::tracee::trace_error;
+use super::{InjectError, trace_error};
 use crate::sys::ptrace::{self, Registers, SignalMask};
 
 /// Offset of the `rseq_cs` field in `struct rseq`.

@@ -11,7 +11,7 @@ use rustix::fs::OFlags;
 use super::instruction::{SYSCALL, find_instruction};
 use super::saved_state::{SavedThreadState, read_array};
 use super::wait::{Tracee, open_proc_file, signal_to_deliver};
-use super::{INJECTED_SYSCALL_TIMEOUT, InjectError};
+use super::{INJECTED_SYSCALL_TIMEOUT, InjectError, trace_error};
 use crate::sys::ptrace::{self, Registers, ResumeMode, StopReason};
 use dray_linux::process::{duplicate_fd, open_memory, pidfd};
 
@@ -340,11 +340,4 @@ impl Drop for InjectionSession {
 pub(super) fn locate_instruction(pid: i32) -> Result<u64, InjectError> {
     let memory = open_memory(pid).map_err(|cause| InjectError::Seize { pid, cause })?;
     find_instruction(pid, &memory)
-}
-
-pub(super) fn trace_error(pid: i32, operation: &'static str, cause: io::Error) -> InjectError {
-    if cause.raw_os_error() == Some(libc::ESRCH) {
-        return InjectError::Exited { pid };
-    }
-    InjectError::Trace { pid, operation, cause }
 }

@@ -10,8 +10,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags, open};
 use rustix::io::read;
 
-use super::InjectError;
-use super::tracee::trace_error;
+use super::{InjectError, trace_error};
 use crate::interrupted::{REPEAT, is_repeatable_epoll};
 use crate::sys::ptrace::{self, ResumeMode, StopReason};
 

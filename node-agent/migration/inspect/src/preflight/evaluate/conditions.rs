@@ -2,11 +2,9 @@
 //! I/O.
 
 use crate::preflight::deferred::DEFER_SECONDS_MAX;
-use crate::preflight::facts::{ContainerFacts, Descriptor, ProcessFacts};
+use crate::preflight::facts::{ContainerFacts, Descriptor, ProcessFacts, QUEUED_SIGNALS_MAX};
 use crate::preflight::report::{Blocker, ProcessCondition};
 
-/// Maximum number of queued signals per user that still allows a migration.
-pub(in crate::preflight) const QUEUED_SIGNALS_MAX: u64 = 10_000;
 /// Number of free file descriptors that a process needs to be migrated. CRIU opens three in the process
 /// during a dump, and a restore needs one more.
 const FREE_DESCRIPTORS_MIN: u64 = 4;

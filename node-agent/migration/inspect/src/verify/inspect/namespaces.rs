@@ -1,14 +1,13 @@
 //! Records the state of a container's namespaces, whether or not any process uses that state.
 
-use dray_linux::mount_view::MountView;
 use dray_linux::mountinfo::{MountEntry, mounts};
 use std::io;
 use std::os::fd::OwnedFd;
 
-use rustix::fs::{Dir, FileType, Mode, OFlags, ResolveFlags, open, openat2, readlinkat};
+use rustix::fs::{Dir, FileType, readlinkat};
 
 use crate::proc::mountinfo;
-use crate::verify::container::Container;
+use crate::verify::container::{Container, directory};
 use crate::verify::snapshot::{Snapshot, join_values};
 use crate::verify::{ipc, semaphores};
 
@@ -44,13 +43,6 @@ fn record_mounts(mountinfo: &str, into: &mut Snapshot) {
         let point = point.as_os_str().as_encoded_bytes().escape_ascii();
         into.record_namespace(format_args!("the mount at {point}"), flags);
     }
-}
-
-/// Opens a directory of the container, without following links.
-pub(in crate::verify) fn directory(init: i32, path: &str) -> io::Result<OwnedFd> {
-    let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let root = open(MountView::of(init)?.root(), flags, Mode::empty())?;
-    Ok(openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS)?)
 }
 
 fn record_files(path: &str, dir: &OwnedFd, into: &mut Snapshot) -> io::Result<()> {

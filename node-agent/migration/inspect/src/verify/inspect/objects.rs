@@ -1,22 +1,24 @@
 //! Records the state that can only be read through a duplicated descriptor, for pipes, sockets, terminals,
 //! deleted files, timerfds and inotify.
 
+pub(in crate::verify) mod sockets;
+
 use std::collections::BTreeMap;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 use std::{fmt, io};
 
 use nix::fcntl::{FcntlArg, fcntl};
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::PollFlags;
 use rustix::fs::{FileType, Stat, fcntl_get_seals, fstat, major, minor};
 use rustix::io::ioctl_fionread;
 use rustix::termios::{tcgetattr, tcgetwinsize};
 
-use super::sockets;
 use crate::manifest::StdioPipes;
 use crate::preflight::diag::{UnixSocket, unix_sockets};
 use crate::verify::container::Container;
 use crate::verify::multicast::{self, MulticastGroup};
+use crate::verify::poll::events;
 use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
 use crate::verify::{Row, timers};
 
@@ -177,15 +179,4 @@ fn record_terminal(subject: FactSubject, terminal: &OwnedFd, into: &mut Snapshot
     ];
     into.record(Row::Terminals, subject, "the set of modes", join_values(bits));
     into.record(Row::Terminals, subject, "the size", format_args!("{}x{}", size.ws_col, size.ws_row));
-}
-
-/// Polls a descriptor for up to `wait` and returns the events that poll(2) reports.
-pub(in crate::verify) fn events(
-    fd: BorrowedFd<'_>,
-    wanted: PollFlags,
-    wait: Duration,
-) -> io::Result<PollFlags> {
-    let (mut asked, wait) = ([PollFd::new(&fd, wanted)], wait.try_into().map_err(io::Error::other)?);
-    rustix::io::retry_on_intr(|| poll(&mut asked, Some(&wait)))?;
-    Ok(asked[0].revents())
 }

@@ -1,6 +1,6 @@
 //! Copies pages from the page store into a process with `UFFDIO_COPY`.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rustix::io::Errno;
 
@@ -8,11 +8,8 @@ use crate::pages::Extent;
 use dray_process::ranges::{PAGE, PAGE_BYTES, Span};
 use dray_process::sys::uffd::FillError;
 
-use super::{FaultServer, ServeError};
-
-/// How long to retry copying pages into a restored container while it is out of memory. This gives the OOM
-/// killer time to free some.
-pub(super) const OUT_OF_MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
+use super::FaultServer;
+use crate::pager::error::{OUT_OF_MEMORY_TIMEOUT, ServeError};
 
 /// The outcome of an attempt to copy pages into a restored process through userfaultfd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -11,7 +11,8 @@ use dray_process::ranges::Span;
 use dray_process::sys::uffd::UffdEvent;
 
 use super::super::space::MappingChange;
-use super::{Client, FaultServer, PollTimeout, ServeError};
+use super::{Client, FaultServer, PollTimeout};
+use crate::pager::error::ServeError;
 
 /// Minimum number of address spaces being filled before the pager (userfaultfd handler) looks for those of
 /// exited processes.

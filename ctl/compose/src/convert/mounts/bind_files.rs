@@ -1,9 +1,9 @@
 //! Converts a Compose bind mount of files in the project directory into a Config, or into a Secret if any
 //! file is `.env` or not world-readable.
 
-use super::mounts::Mount;
-use super::objects::{DataKind, OBJECT_BYTES_MAX, key_for};
-use super::{Context, Service, sanitize_name};
+use super::Mount;
+use crate::convert::objects::{DataKind, OBJECT_BYTES_MAX, key_for};
+use crate::convert::{Context, Service, sanitize_name};
 use crate::node::{Node, Result, display_path, normalize_path};
 use crate::read;
 use std::os::unix::fs::PermissionsExt;

@@ -1,7 +1,7 @@
 //! Collects the tail of each task's log for a support bundle.
 
-use super::collect::{BundleCollector, file_name, is_unresponsive};
-use super::tail::LogTail;
+use super::{BundleCollector, file_name, is_unresponsive};
+use crate::cmd::debug::tail::LogTail;
 use crate::cmd::logs::read;
 use crate::output::text::rfc3339;
 use anyhow::Result;

@@ -9,17 +9,17 @@ use rustix::event::PollFlags;
 use rustix::io::ioctl_fionread;
 use rustix::net::{getpeername, getsockname};
 
-use super::objects::{ObjectContext, OpenObject, UNREAD_BYTES, events};
+use super::{ObjectContext, OpenObject, UNREAD_BYTES};
 use crate::verify::container::Side;
 use crate::verify::options::{self, Socket};
-use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
+use crate::verify::poll::events;
+use crate::verify::snapshot::{BACKLOG, FactSubject, Snapshot, join_values};
 use crate::verify::{Row, multicast, peers, socket_files};
 use dray_fixups::sockets::is_within_task;
 use dray_process::kernel::KernelThread;
 use dray_process::sys::{socket, unacknowledged_bytes};
 
 const KIND: &str = "family, type and protocol";
-pub(in crate::verify) const BACKLOG: &str = "the backlog";
 
 /// The poll(2) events that are recorded for a socket, each with the name under which it is recorded.
 pub(in crate::verify) const ERROR: (PollFlags, &str) = (PollFlags::ERR, "an error");

@@ -1,0 +1,172 @@
+//! Deletes objects of any kind, and waits until they are gone.
+
+use crate::error::bail_usage;
+use crate::object::{self, Deletion, Object, ObjectKind, ObjectSelection};
+use crate::output::Printer;
+use crate::output::progress::Spinner;
+use crate::output::text::dry_suffix;
+use crate::wait::{WaitFlags, with_timeout};
+use dray_api::Object as _;
+use dray_client::{CallError, Client, Selection, request_id};
+use dray_proto::v1::{Task, TaskPhase};
+use std::process::ExitCode;
+use std::time::Duration;
+use tonic::Code;
+
+/// Interval between checks whether a deleted object still exists.
+const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Options for deleting objects.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct DeleteOptions {
+    /// Validate the request without deleting anything.
+    pub(crate) dry_run: bool,
+    /// Delete a node even if it isn't marked lost, or if tasks are waiting for it to come back.
+    pub(crate) force: bool,
+    /// Also delete a workload's volumes.
+    pub(crate) volumes: bool,
+    /// Treat a missing object as success.
+    pub(crate) ignore_not_found: bool,
+}
+
+impl DeleteOptions {
+    fn request(self, name: &str) -> Deletion {
+        let DeleteOptions { dry_run, force, volumes, .. } = self;
+        Deletion { name: name.to_owned(), force, volumes, request_id: request_id(), validate_only: dry_run }
+    }
+}
+
+/// Deletes objects, and waits until they are gone.
+pub(crate) async fn delete_and_wait(
+    client: &Client,
+    target: &ObjectSelection,
+    options: DeleteOptions,
+    wait: WaitFlags,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let (deleted, code) = delete_objects(client, target, options, out).await?;
+    if !options.dry_run {
+        report_when_deleted(client, &deleted, wait, out).await?;
+    }
+    Ok(code)
+}
+
+/// Prints the result for objects that are deleted asynchronously, by default once they are gone.
+pub(crate) async fn report_when_deleted(
+    client: &Client,
+    deleted: &ObjectSelection,
+    wait: WaitFlags,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    if !is_deleted_asynchronously(deleted.kind) || deleted.names.is_empty() {
+        return Ok(());
+    }
+    if wait.is_enabled() {
+        let gone = async |out: &mut Printer| wait_until_deleted(client, deleted, out).await;
+        with_timeout(client, "waiting for the deletion", out, gone).await?;
+    }
+    let (kind, done) =
+        (deleted.kind.singular(), if wait.is_enabled() { "deleted" } else { "is being deleted" });
+    Ok(deleted.names.iter().try_for_each(|name| out.line(format_args!("{kind}/{name} {done}")))?)
+}
+
+/// Whether objects of this kind are deleted asynchronously, after the schedulers have accepted the request.
+fn is_deleted_asynchronously(kind: ObjectKind) -> bool {
+    matches!(kind, ObjectKind::Workload | ObjectKind::Node | ObjectKind::Namespace)
+}
+
+/// Deletes objects and returns the deleted ones. If a deletion is rejected, prints the error and continues
+/// with the rest. The caller prints the result for kinds that are deleted asynchronously (see [`is_deleted_asynchronously`]).
+pub(crate) async fn delete_objects(
+    client: &Client,
+    target: &ObjectSelection,
+    options: DeleteOptions,
+    out: &mut Printer,
+) -> anyhow::Result<(ObjectSelection, ExitCode)> {
+    let kind = target.kind;
+    let Some(delete) = kind.info().delete else {
+        let can = ObjectKind::ALL.iter().filter(|kind| kind.info().delete.is_some());
+        let can = can.map(|kind| kind.plural()).collect::<Vec<_>>().join(", ");
+        bail_usage!("cannot delete objects of kind {}; supported kinds: {can}", kind.singular());
+    };
+    let (mut deleted, mut code) = (Vec::new(), ExitCode::SUCCESS);
+    for name in &target.names {
+        let request = options.request(name);
+        match client.call(|channel| delete(channel, request.clone())).await {
+            Ok(name) if is_deleted_asynchronously(kind) && !options.dry_run => deleted.push(name),
+            Ok(name) => {
+                out.line(format_args!("{}/{name} deleted{}", kind.singular(), dry_suffix(options.dry_run)))?;
+                deleted.push(name);
+            }
+            Err(error) if options.ignore_not_found && error.code() == Some(Code::NotFound) => {}
+            Err(error @ CallError::Refused(_)) => code = out.failure(&error.into()),
+            // No scheduler responded, so the remaining requests would time out too.
+            Err(error @ CallError::Unreachable { .. }) => return Err(error.into()),
+        }
+    }
+    Ok((ObjectSelection { kind, names: deleted }, code))
+}
+
+/// Deletes objects without printing anything, stopping at the first error.
+pub(crate) async fn delete_quietly(
+    client: &Client,
+    target: &ObjectSelection,
+    options: DeleteOptions,
+) -> Result<(), CallError> {
+    let Some(delete) = target.kind.info().delete else { return Ok(()) };
+    for name in &target.names {
+        let request = options.request(name);
+        match client.call(|channel| delete(channel, request.clone())).await {
+            Err(error) if options.ignore_not_found && error.code() == Some(Code::NotFound) => {}
+            deleted => drop(deleted?),
+        }
+    }
+    Ok(())
+}
+
+/// Returns a progress message suffix that explains what delays a deletion, such as a task on a lost node.
+async fn delay_reason(client: &Client, kind: ObjectKind, name: &str) -> anyhow::Result<String> {
+    if kind == ObjectKind::Node {
+        return Ok("; a node is removed once its agent has stopped and it is marked lost".into());
+    }
+    let field = if kind == ObjectKind::Namespace { "namespace" } else { "workload" };
+    let tasks = client.list::<Task>(&Selection::any_of(field, [name])).await?;
+    let lost = tasks.into_iter().find(|task| task.phase() == TaskPhase::Unknown);
+    let why = |task: Task| {
+        let (id, node) = (task.name(), &task.node);
+        format!(
+            "; {id} is on lost node {node}. If the machine is permanently down, run `clusterctl delete node {node} --force`"
+        )
+    };
+    Ok(lost.map(why).unwrap_or_default())
+}
+
+pub(crate) async fn wait_until_deleted(
+    client: &Client,
+    target: &ObjectSelection,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let mut waiting = Spinner::new(out);
+    for name in &target.names {
+        loop {
+            match object::get(client, target.kind, name).await {
+                Ok(Object::Workload(new)) if !object::workload_status(&new).deleting => break,
+                Ok(Object::Namespace(new)) if !new.status.as_ref().is_some_and(|status| status.deleting) => {
+                    break;
+                }
+                Ok(Object::Node(node)) if !node.deleting => {
+                    anyhow::bail!("node/{name} has rejoined the cluster")
+                }
+                Ok(_) => {
+                    let why = delay_reason(client, target.kind, name).await?;
+                    let kind = target.kind.singular();
+                    waiting.set_message(out, format!("{kind}/{name}: waiting for termination{why}"));
+                }
+                Err(error) if error.code() == Some(Code::NotFound) => break,
+                Err(error) => return Err(error.into()),
+            }
+            tokio::time::sleep(DELETION_POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,144 @@
+//! Reads the file tables, and gives access to the kernel's structs of each open file.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicUsize;
+
+use dray_fixups::loopback::LoopbackBlock;
+use dray_linux::process::{duplicate_fd, pidfd};
+use dray_process::kernel::{KernelStruct, read_kernel};
+
+use super::option_cache::OptionCache;
+use super::{Descriptor, FileId, Table};
+use crate::container::{Container, Process, SourceSpec, words};
+use crate::error::{Result, Unsupported, require};
+use crate::paths::Resolver;
+use crate::{INIT, Id};
+
+/// The copy needs a few descriptors while it is built.
+const SPARE_FDS: usize = 16;
+
+/// All file tables of a container.
+pub(super) struct Survey<'a> {
+    pub(super) container: &'a Container,
+    pub(super) spec: &'a SourceSpec,
+    pub(super) resolver: &'a Resolver,
+    pub(super) tables: BTreeMap<Id, Table>,
+    /// By the address of the `struct file`.
+    pub(super) ids: HashMap<u64, FileId>,
+    pub(super) homes: Vec<Home<'a>>,
+    pidfds: BTreeMap<Id, OwnedFd>,
+    /// Counts the inotify watches.
+    pub(super) watches: AtomicUsize,
+    pub(super) option_cache: OptionCache,
+    loopback: &'a Loopback,
+}
+
+/// Blocks a task's loopback traffic, from its first local connection until all its containers are read.
+pub(crate) type Loopback = OnceLock<Option<LoopbackBlock>>;
+
+/// The first descriptor of a file.
+#[derive(Clone, Copy)]
+pub(super) struct Home<'a> {
+    process: &'a Process,
+    fd: i32,
+    address: u64,
+}
+
+/// One open file description of the original.
+pub(super) struct RawFile<'a> {
+    pub(super) survey: &'a Survey<'a>,
+    pub(super) process: &'a Process,
+    pub(super) fd: i32,
+    pub(super) file: KernelStruct,
+    pub(super) inode: KernelStruct,
+}
+
+impl<'a> Survey<'a> {
+    pub(super) fn new(
+        container: &'a Container,
+        resolver: &'a Resolver,
+        loopback: &'a Loopback,
+    ) -> Result<Self> {
+        let mut survey = Self {
+            container,
+            spec: &resolver.spec,
+            resolver,
+            tables: BTreeMap::new(),
+            ids: HashMap::new(),
+            homes: Vec::new(),
+            pidfds: BTreeMap::new(),
+            watches: AtomicUsize::new(0),
+            option_cache: OptionCache::default(),
+            loopback,
+        };
+        for process in container.0.values() {
+            survey.add(process)?;
+        }
+        Ok(survey)
+    }
+
+    /// TCP inside a task goes on while the task is frozen, and could move data between two readings.
+    pub(super) fn block_loopback(&self) -> io::Result<()> {
+        match self.loopback.get_or_init(|| LoopbackBlock::new(self.spec.container.init).ok()) {
+            Some(_) => Ok(()),
+            None => Err(io::Error::other("failed to block loopback traffic")),
+        }
+    }
+
+    fn add(&mut self, process: &'a Process) -> Result<()> {
+        const TABLE_SIZE_MAX: usize = 1 << 22;
+
+        let raw = process.file_table()?;
+        let size = raw.get("max_fds")?;
+        require(size <= TABLE_SIZE_MAX, Unsupported::Size)?;
+        let addresses = words(&read_kernel(raw.get("fd")?, size * 8)?);
+        let on_exec = read_kernel(raw.get("close_on_exec")?, usize::div_ceil(size, 8))?;
+
+        let mut table = Table::new();
+        for (fd, (index, address)) in (0..).zip(addresses.into_iter().enumerate()) {
+            if address == 0 {
+                continue;
+            }
+            let file = *self.ids.entry(address).or_insert(self.homes.len());
+            if file == self.homes.len() {
+                self.homes.push(Home { process, fd, address });
+            }
+            table.insert(fd, Descriptor { file, closes_on_exec: on_exec[index / 8] >> (index % 8) & 1 == 1 });
+        }
+
+        self.tables.insert(process.id, table);
+        self.pidfds.insert(process.id, pidfd(process.pid)?);
+        Ok(())
+    }
+
+    /// While it is built, a process holds a pidfd of each that it takes files from, and init holds all
+    /// files without a name.
+    pub(super) fn ensure_room(&self) -> Result<()> {
+        for (&id, table) in &self.tables {
+            let donors: BTreeSet<_> = table.values().map(|one| self.homes[one.file].process.id).collect();
+            let unnamed = if id == INIT { self.resolver.unnamed_files().len() } else { 0 };
+
+            let needed = table.len() + donors.len() + unnamed + SPARE_FDS;
+            require(needed as u64 <= self.spec.sandbox.open_files, Unsupported::FullFileTable)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn open(&self, Home { process, fd, address }: Home<'a>) -> Result<RawFile<'_>> {
+        let file = KernelStruct::read("file", address)?;
+        Ok(RawFile { survey: self, process, fd, inode: file.follow("f_inode", "inode")?, file })
+    }
+}
+
+impl RawFile<'_> {
+    pub(super) fn duplicate(&self) -> io::Result<OwnedFd> {
+        duplicate_fd(&self.survey.pidfds[&self.process.id], self.fd)
+    }
+
+    pub(super) fn flags(&self) -> io::Result<i32> {
+        self.file.get("f_flags")
+    }
+}

@@ -1,0 +1,85 @@
+//! Plans a task's containers: gathers everything that is needed to create each of them.
+
+use super::Lifecycle;
+use super::bundle::bundle;
+use super::sandbox::used_ids;
+use crate::instance::{InstanceContainer, VolumeContents, write_container_list};
+use crate::machine::Machine;
+use crate::storage::images;
+use anyhow::{Context as _, Result};
+use dray_image::ImageFiles;
+use dray_migration::SharedNamespaces;
+use dray_model::assignment::TaskAssignment;
+use dray_model::ids::InstanceId;
+use dray_model::sandbox::IoLimits;
+use dray_model::spec::Template;
+use dray_runtime::{Bundle, Container, ContainerRole};
+
+/// Everything needed to create one container.
+pub(super) struct ContainerPlan {
+    pub(super) member: InstanceContainer,
+    pub(super) is_init: bool,
+    pub(super) bundle: Bundle,
+    pub(super) io: IoLimits,
+}
+
+impl ContainerPlan {
+    /// Creates the container without starting it.
+    pub(super) fn create(&self, machine: &Machine) -> Result<Container> {
+        let container = machine.runtime.create(&self.bundle)?;
+        self.member.record_io_limits(machine, self.io)?;
+        self.member.ensure_io_limits(machine)?;
+        Ok(container)
+    }
+}
+
+/// Fetches the images of a task's containers and builds their runtime bundles (OCI spec, layers, mounts),
+/// main container first.
+pub(super) async fn plans(
+    lifecycle: &Lifecycle,
+    id: &InstanceId,
+    task: &TaskAssignment,
+    contents: VolumeContents,
+) -> Result<Vec<ContainerPlan>> {
+    let mut plans = Vec::new();
+    for (member, own) in InstanceContainer::all_of(id, task) {
+        let container = own.template.container();
+        let made = async {
+            let layers = images::layers(&lifecycle.images, own.image.as_ref(), &container.image).await?;
+            bundle(lifecycle, &member, &own, layers, contents).await
+        };
+        let bundle = made.await.map_err(|error| member.error_context(error))?;
+        plans.push(ContainerPlan { member, is_init: container.is_init, bundle, io: container.io_limits });
+    }
+    if plans.len() == 1 {
+        return Ok(plans);
+    }
+    let (name, task) = (id.clone(), task.clone());
+    let join = move |machine: &Machine| {
+        share_namespaces(&mut plans, &task.template)?;
+        write_container_list(machine, &name, &task)?;
+        Ok(plans)
+    };
+    lifecycle.run_tracked(id, join).await
+}
+
+/// Configures the bundles of a multi-container task to share the main container's namespaces.
+fn share_namespaces(plans: &mut [ContainerPlan], template: &Template) -> Result<()> {
+    let (main, others) = plans.split_first_mut().context("task has no containers")?;
+    main.bundle.role = ContainerRole::Main;
+    // The containers share one user namespace, which must map the IDs of all their images.
+    for ContainerPlan { bundle, .. } in others.iter() {
+        let ids = used_ids(bundle.user.as_deref(), ImageFiles::new(&bundle.layers))?;
+        main.bundle.idmap = main.bundle.idmap.map(|map| map.with_high(ids));
+    }
+    for ContainerPlan { is_init, bundle, .. } in others {
+        bundle.idmap = main.bundle.idmap;
+        let shares = if template.share_process_namespace && !*is_init {
+            SharedNamespaces::Processes
+        } else {
+            SharedNamespaces::Network
+        };
+        bundle.role = ContainerRole::Secondary { main: main.bundle.instance.clone(), shares };
+    }
+    Ok(())
+}

@@ -1,0 +1,39 @@
+//! Inspects a task for a migration preflight: its blockers, its engine, and what it needs on the target.
+
+use crate::instance::TaskDemand;
+use crate::machine::Machine;
+use crate::send::{DumpCandidate, EngineChoice, is_plain_precopy};
+use anyhow::Result;
+use dray_migration::preflight::{Blocker, PreflightReport};
+use dray_model::assignment::Assignment;
+use dray_model::ids::InstanceId;
+use dray_model::migration::MigrationParams;
+use dray_model::spec::MigrationEngine;
+
+/// The result of inspecting a task for migration.
+pub(super) struct Inspection {
+    pub(super) report: PreflightReport,
+    pub(super) blockers: Vec<Blocker>,
+    /// The engine, and why it isn't pre-restore if that is wanted.
+    pub(super) engine: MigrationEngine,
+    pub(super) unsupported: Option<String>,
+    pub(super) demand: TaskDemand,
+}
+
+pub(super) fn inspect(
+    machine: &Machine,
+    assignment: &Assignment,
+    id: &InstanceId,
+    params: MigrationParams,
+) -> Result<Inspection> {
+    let candidate = DumpCandidate::inspect(machine, id)?.for_migration(machine, assignment)?;
+    let blockers = candidate.blockers(machine, params)?;
+    let demand = candidate.requirements(machine, id, params)?;
+    let (engine, unsupported) =
+        match EngineChoice::new(machine, &candidate, params.engine, is_plain_precopy(params)) {
+            EngineChoice::Criu => (MigrationEngine::Criu, None),
+            EngineChoice::PreRestore(_) => (MigrationEngine::PreRestore, None),
+            EngineChoice::Unsupported(cause) => (MigrationEngine::Criu, Some(format!("{cause:#}"))),
+        };
+    Ok(Inspection { report: candidate.report, blockers, engine, unsupported, demand })
+}

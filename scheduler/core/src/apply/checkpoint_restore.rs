@@ -1,0 +1,136 @@
+//! Restores checkpoints, into their original task or as a new workload.
+
+use super::namespaces::check_within;
+use super::{network, tasks, workloads};
+use crate::checkpoints::{after_reboot, restorable};
+use crate::outcome::OpResult;
+use crate::outcome::Reply;
+use crate::refusal::Refusal;
+use crate::state::State;
+use dray_model::checkpoint::CheckpointSubject;
+use dray_model::ids::{CheckpointName, NodeName, TaskId, WorkloadName};
+use dray_model::job::JobPolicy;
+use dray_model::spec::{WorkloadKind, WorkloadSpec};
+use dray_model::{DesiredState, image};
+
+/// Restores a checkpoint, either into its original task or as a new workload.
+pub(super) fn restore(
+    state: &mut State,
+    name: &CheckpointName,
+    as_workload: Option<&WorkloadName>,
+    allow_file_renumbering: bool,
+) -> OpResult {
+    let checkpoint = restorable(state, name)?;
+    let mut subject = checkpoint.subject.clone();
+    match as_workload {
+        None => restore_in_place(state, name, &subject),
+        Some(workload) => {
+            subject.spec.migration.allow_file_renumbering |= allow_file_renumbering;
+            if checkpoint.stats.had_locks && !subject.spec.migration.allow_file_renumbering {
+                let problem = "the task had file locks or open databases, and a copy's files get other device numbers, \
+                    which can corrupt the copy's data; accept that with --allow-file-renumbering";
+                return Err(Refusal::invalid("as_workload", problem));
+            }
+            restore_as(state, name, subject, workload)
+        }
+    }
+}
+
+/// Stops the original task if it is running, and marks it to be restored from the checkpoint at its next
+/// placement.
+fn restore_in_place(state: &mut State, name: &CheckpointName, subject: &CheckpointSubject) -> OpResult {
+    check_original_task(state, name, subject)?;
+    let id = &subject.task;
+    let task = state.require_task(id)?;
+    if task.desired == DesiredState::Run && !state.is_vacant(task) {
+        tasks::stop(state, id)?;
+    }
+    state.edit_task(id, |task| {
+        task.restore = Some(name.clone());
+        if task.suspended.take().is_some() {
+            // Clear the status message about the suspension.
+            task.observed.message.clear();
+        }
+    });
+    state.info(id, "Restoring", format!("from checkpoint {name}"));
+    Ok(Reply::Task { task: id.clone() })
+}
+
+/// After a node reboot, restores the node's tasks from the checkpoints that would be used if the node were
+/// lost.
+pub(super) fn restore_after_reboot(state: &mut State, node: &NodeName) {
+    let chosen = state.tasks_on(node).filter_map(|task| after_reboot(state, task));
+    let names: Vec<CheckpointName> = chosen.map(|checkpoint| checkpoint.name.clone()).collect();
+    for name in names {
+        // The restore is refused for a task that the workload no longer needs.
+        let _ = restore(state, &name, None, false);
+    }
+}
+
+/// Checks that the checkpoint's task still exists and that its template is still compatible.
+fn check_original_task(
+    state: &State,
+    name: &CheckpointName,
+    subject: &CheckpointSubject,
+) -> Result<(), Refusal> {
+    let id = &subject.task;
+    let no_place = |why: String| Refusal::CannotRestoreInPlace { name: name.clone(), task: id.clone(), why };
+    let workload = &id.workload;
+    let Some(found) = state.workload(workload) else {
+        return Err(no_place(format!("workload {workload} no longer exists")));
+    };
+    if found.deleting {
+        return Err(no_place(format!("workload {workload} is being deleted")));
+    }
+    if !found.wants(id.slot) || state.task(id).is_none() {
+        return Err(no_place(format!("workload {workload} has no such task; scale it up")));
+    }
+    let now = state.template(workload, found.revision);
+    if now.is_some_and(|now| subject.spec.template.can_update_in_place(now)) {
+        return Ok(());
+    }
+    let (now, then) = (now.map(|now| &now.container().image), &subject.spec.template.container().image);
+    let called = image::name(then);
+    Err(no_place(match now {
+        Some(now) if now != then && image::name(now) == called => {
+            format!("image {called} of workload {workload} has a different digest now")
+        }
+        _ => format!(
+            "the template of workload {workload} has changed; apply the manifest that the checkpoint was taken with"
+        ),
+    }))
+}
+
+/// Creates a workload with a single task that is restored from the checkpoint.
+fn restore_as(
+    state: &mut State,
+    name: &CheckpointName,
+    subject: CheckpointSubject,
+    workload: &WorkloadName,
+) -> OpResult {
+    check_within("as_workload", workload.as_str(), name.namespace())?;
+    if state.workload(workload).is_some() {
+        return Err(Refusal::WorkloadExists { name: workload.clone() });
+    }
+    let mut spec = workloads::with_default_limits(state, workload, single_task_spec(subject.spec));
+    network::unpublish_taken_ports(state, workload, &mut spec.template);
+    workloads::check_new(state, workload, &subject.labels, &spec)?;
+    let ip = tasks::allocate_ip(state)?;
+    workloads::put_new(state, workload, &subject.labels, &spec);
+    let id = TaskId { workload: workload.clone(), slot: 0 };
+    tasks::put_new(state, id.clone(), 1, ip, Some(name.clone()));
+    let message = format!("from checkpoint {name} of {}", subject.task);
+    state.info(&id, "Restoring", message);
+    Ok(Reply::Task { task: id })
+}
+
+/// Converts a checkpoint's workload spec into one with a single task.
+fn single_task_spec(spec: WorkloadSpec) -> WorkloadSpec {
+    let kind = match spec.kind {
+        WorkloadKind::Service | WorkloadKind::Daemon => WorkloadKind::Service,
+        WorkloadKind::Job | WorkloadKind::Cron => WorkloadKind::Job,
+    };
+    let job = spec.job.map(|job| JobPolicy { completions: 1, ..job });
+    // The original keeps what leads clients to it.
+    WorkloadSpec { kind, replicas: 1, job, cron: None, floating_ip: None, ingress: Vec::new(), ..spec }
+}

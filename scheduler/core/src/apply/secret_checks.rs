@@ -1,0 +1,85 @@
+//! Checks how a workload's spec uses secrets: refuses broken references and warns about exposed values.
+
+use crate::refusal::Refusal;
+use crate::state::State;
+use dray_model::secret::{SealedValues, SecretId, SecretKind, SecretRef};
+use dray_model::spec::{EnvVar, Template, WorkloadSpec};
+use dray_model::validate::Violation;
+use std::collections::BTreeSet;
+
+/// Refuses a template that references a secret or key that doesn't exist.
+pub(super) fn check_sources(state: &State, template: &Template) -> Result<(), Refusal> {
+    let mut violations = Vec::new();
+    for (c, container) in template.containers.iter().enumerate() {
+        let mut refuse = |list: &str, i: usize, source: &SecretRef, problem| {
+            let field = format!("{}.{list}[{i}].{}", template.container_path(c), source.id.kind);
+            violations.push(Violation { field, problem });
+        };
+        for (i, variable) in container.env.iter().enumerate() {
+            let Some(source) = &variable.source else { continue };
+            if let Err(problem) = values_of(state, source).and_then(|values| check_text(source, values)) {
+                refuse("env", i, source, problem);
+            }
+        }
+        for (i, file) in container.files.iter().enumerate() {
+            if let Err(problem) = values_of(state, &file.source) {
+                refuse("files", i, &file.source, problem);
+            }
+        }
+    }
+    Refusal::check_violations(violations)
+}
+
+/// Warns about unprotected passwords in a spec, unless the previous spec had the same problem.
+pub(super) fn warnings(old: Option<&WorkloadSpec>, new: &WorkloadSpec) -> Vec<String> {
+    let previous: BTreeSet<String> = old.into_iter().flat_map(exposures).collect();
+    exposures(new).into_iter().filter(|warning| !previous.contains(warning)).collect()
+}
+
+fn exposures(spec: &WorkloadSpec) -> Vec<String> {
+    let variables = spec.template.containers.iter().flat_map(|container| &container.env);
+    let warn = |EnvVar { name, .. }: &EnvVar| {
+        format!(
+            "{name} looks like a password and is stored in plain text; use `secret: NAME/KEY` to encrypt it (see `clusterctl secret --help`)"
+        )
+    };
+    let mut found: Vec<String> = variables.filter(|variable| is_plain_password(variable)).map(warn).collect();
+    if spec.checkpoint.is_some() && spec.template.sources().any(|source| source.id.kind == SecretKind::Secret)
+    {
+        found.push(
+            "checkpoints contain the secrets in the task's memory unencrypted, and are copied to other nodes"
+                .into(),
+        );
+    }
+    found
+}
+
+fn is_plain_password(variable: &EnvVar) -> bool {
+    const ENDINGS: [&str; 8] =
+        ["PASSWORD", "PASSWD", "_PASS", "SECRET", "TOKEN", "_KEY", "APIKEY", "PASSPHRASE"];
+    let name = variable.name.to_ascii_uppercase();
+    let is_switch = ["", "0", "1", "yes", "no", "true", "false"].contains(&variable.value.as_str());
+    !is_switch && !name.contains("PUBLIC") && ENDINGS.iter().any(|ending| name.ends_with(ending))
+}
+
+fn values_of<'s>(state: &'s State, source: &SecretRef) -> Result<&'s SealedValues, String> {
+    let id @ SecretId { kind, name } = &source.id;
+    let unknown = || format!("{kind} {name} not found; create it with `clusterctl {kind} create {name}`");
+    let secret = state.secret(id).ok_or_else(unknown)?;
+    let values = source.pin.and_then(|_| secret.version(source)).unwrap_or(&secret.values);
+    let Some(missing) = source.key.as_ref().filter(|key| !values.contains_key(*key)) else {
+        return Ok(values);
+    };
+    let keys: Vec<&str> = values.keys().map(String::as_str).collect();
+    Err(format!("{id} has no key {missing:?}; available keys: {}", keys.join(", ")))
+}
+
+fn check_text(source: &SecretRef, values: &SealedValues) -> Result<(), String> {
+    if source.select(values).any(|(_, value)| value.needs_file) {
+        return Err(
+            "an environment variable must be text of at most 127 KiB; mount this value under `files` instead"
+                .into(),
+        );
+    }
+    Ok(())
+}
