@@ -1,4 +1,5 @@
-//! Checks the layering of a crate: no import cycle between its top-level modules, and a doc comment on each of them.
+//! Checks the layering of the workspace: dependencies between top-level folders point downwards, sibling modules
+//! import each other in no cycle, and each module has a doc comment.
 //!
 //! An import is any path that starts with `crate::` or `super::`. Test modules may import anything.
 
@@ -9,7 +10,7 @@ use std::path::{Path, PathBuf};
 /// Modules that are compiled only for tests, and have files of their own.
 const TEST_MODULES: [&str; 4] = ["tests", "testing", "hostile", "reference"];
 
-/// For each top-level module, the modules that it imports.
+/// For each module, the siblings that it or its descendants import. Both are named by their whole paths.
 type Imports = BTreeMap<String, BTreeSet<String>>;
 
 /// Lists the violations in a crate's `src` directory.
@@ -22,8 +23,9 @@ pub fn violations(src: &Path) -> Vec<String> {
     let reexports = reexports(&std::fs::read_to_string(src.join("lib.rs")).unwrap_or_default());
     for path in sources(src) {
         let module = module_of(path.strip_prefix(src).unwrap_or(&path));
-        let Some(top) = module.first().filter(|top| *top != "bin") else { continue };
-        if module.iter().any(|name| TEST_MODULES.contains(&name.as_str())) {
+        if module.first().is_none_or(|top| top == "bin")
+            || module.iter().any(|name| TEST_MODULES.contains(&name.as_str()))
+        {
             continue;
         }
         let code =
@@ -31,12 +33,24 @@ pub fn violations(src: &Path) -> Vec<String> {
         if !code.starts_with("//!") {
             violations.push(format!("{} has no module comment", module.join("::")));
         }
-        let used =
-            imported(&code, &module).into_iter().map(|name| reexports.get(&name).cloned().unwrap_or(name));
-        imports.entry(top.clone()).or_default().extend(used.filter(|name| name != top));
+
+        for mut used in imported(&code, &module) {
+            if let Some(origin) = used.first().and_then(|name| reexports.get(name)) {
+                used.insert(0, origin.clone());
+            }
+            if let Some((from, to)) = siblings_above(&module, &used) {
+                imports.entry(from).or_default().insert(to);
+            }
+        }
     }
     violations.extend(imports.keys().filter_map(|start| cycle(&imports, start)));
     violations
+}
+
+/// Returns the two modules in which two paths part, or `None` if one contains the other.
+fn siblings_above(one: &[String], other: &[String]) -> Option<(String, String)> {
+    let depth = one.iter().zip(other).position(|(one, other)| one != other)?;
+    Some((one[..=depth].join("::"), other[..=depth].join("::")))
 }
 
 /// The shortest path of imports from a module back to itself.
@@ -81,15 +95,15 @@ fn module_of(file: &Path) -> Vec<String> {
     names.filter(|name| !["lib", "main"].contains(&name.as_str())).collect()
 }
 
-/// The first segment, counted from the crate root, of every path in a module's code.
-fn imported(code: &str, module: &[String]) -> BTreeSet<String> {
+/// Every path into the crate that a module's code has, counted from the crate root.
+fn imported(code: &str, module: &[String]) -> BTreeSet<Vec<String>> {
     let code: TokenStream = code.parse().unwrap_or_else(|error| panic!("{}: {error}", module.join("::")));
     let mut used = BTreeSet::new();
     collect(code, module, &mut used);
     used
 }
 
-fn collect(code: TokenStream, module: &[String], used: &mut BTreeSet<String>) {
+fn collect(code: TokenStream, module: &[String], used: &mut BTreeSet<Vec<String>>) {
     let tokens: Vec<TokenTree> = code.into_iter().collect();
     for (at, token) in tokens.iter().enumerate() {
         match token {
@@ -102,7 +116,10 @@ fn collect(code: TokenStream, module: &[String], used: &mut BTreeSet<String>) {
                 _ => collect(group.stream(), module, used),
             },
             TokenTree::Ident(word) if word == "crate" => follow(&tokens[at + 1..], &[], used),
-            TokenTree::Ident(word) if word == "super" && !follows_colons(&tokens[..at]) => {
+            // On its own, it is the visibility `pub(super)`.
+            TokenTree::Ident(word)
+                if word == "super" && tokens.len() > 1 && !follows_colons(&tokens[..at]) =>
+            {
                 follow(&tokens[at + 1..], parent(module), used);
             }
             TokenTree::Ident(_) | TokenTree::Punct(_) | TokenTree::Literal(_) => {}
@@ -118,60 +135,115 @@ fn follows_colons(before: &[TokenTree]) -> bool {
     matches!(before, [.., TokenTree::Punct(colon)] if colon.as_char() == ':')
 }
 
-/// Follows the rest of a path whose start has led to `module`, and records the top-level module where it ends up.
-fn follow(rest: &[TokenTree], module: &[String], used: &mut BTreeSet<String>) {
-    let [TokenTree::Punct(colon), TokenTree::Punct(_), next, rest @ ..] = rest else { return };
-    if colon.as_char() != ':' {
-        return;
-    }
-    match (next, module.first()) {
-        (TokenTree::Ident(word), _) if word == "super" => follow(rest, parent(module), used),
-        (_, Some(top)) => drop(used.insert(top.clone())),
-        // `use crate::{clock, send::Source}`
-        (TokenTree::Group(list), None) => used.extend(first_names(list.stream())),
-        (name, None) => drop(used.insert(name.to_string())),
+/// Follows the rest of a path whose start has led to `path`, and records where it ends.
+fn follow(rest: &[TokenTree], path: &[String], used: &mut BTreeSet<Vec<String>>) {
+    match rest {
+        [TokenTree::Punct(colon), TokenTree::Punct(_), rest @ ..] if colon.as_char() == ':' => {
+            follow_segment(rest, path, used)
+        }
+        _ if path.is_empty() => {}
+        _ => drop(used.insert(path.to_vec())),
     }
 }
 
-/// The first segment of each path in a list.
-fn first_names(list: TokenStream) -> BTreeSet<String> {
-    let tokens: Vec<TokenTree> = list.into_iter().collect();
-    let paths = tokens.split(|token| matches!(token, TokenTree::Punct(comma) if comma.as_char() == ','));
-    paths.filter_map(|path| path.first()).map(ToString::to_string).collect()
+fn follow_segment(tokens: &[TokenTree], path: &[String], used: &mut BTreeSet<Vec<String>>) {
+    match tokens {
+        [TokenTree::Ident(word), rest @ ..] if word == "super" => follow(rest, parent(path), used),
+        [TokenTree::Ident(name), rest @ ..] => follow(rest, &[path, &[name.to_string()]].concat(), used),
+        // `use crate::{clock, send::Source}`
+        [TokenTree::Group(list), ..] => {
+            let items: Vec<TokenTree> = list.stream().into_iter().collect();
+            for item in items.split(|token| token.to_string() == ",") {
+                follow_segment(item, path, used);
+            }
+        }
+        _ => follow(&[], path, used),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn every_crate_is_layered() {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let workspace = std::fs::read_to_string(root.join("Cargo.toml")).unwrap();
-        let members = workspace.split_once("members = [").unwrap().1.split_once(']').unwrap().0;
+    const WORKSPACE: &str = include_str!("../../../Cargo.toml");
+
+    fn root() -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+    }
+
+    /// Returns the directories of the workspace's crates.
+    fn crates() -> Vec<&'static str> {
+        let members = WORKSPACE.split_once("members = [").unwrap().1.split_once(']').unwrap().0;
         let crates: Vec<_> = members.split('"').skip(1).step_by(2).collect();
         assert!(crates.contains(&"scheduler"), "{crates:?}");
-        let of_crate =
-            |dir| violations(&root.join(dir).join("src")).into_iter().map(move |one| format!("{dir}: {one}"));
+        crates
+    }
+
+    fn manifest(dir: &str) -> toml::Table {
+        std::fs::read_to_string(root().join(dir).join("Cargo.toml")).unwrap().parse().unwrap()
+    }
+
+    /// Returns a crate's top-level folder, and the folder's height.
+    fn layer(dir: &str) -> (&str, u8) {
+        let folder = dir.split('/').next().unwrap();
+        let height = match folder {
+            "proto" => 0,
+            "lib" => 1,
+            "ctl" | "scheduler" | "node-agent" => 2,
+            "tests" => 3,
+            _ => panic!("{dir} is in no known layer"),
+        };
+        (folder, height)
+    }
+
+    #[test]
+    fn folders_depend_only_on_lower_ones() {
+        let name = |dir| manifest(dir)["package"]["name"].as_str().unwrap().to_owned();
+        let dirs: BTreeMap<_, _> = crates().into_iter().map(|dir| (name(dir), dir)).collect();
+
+        for (name, dir) in &dirs {
+            let is_named_well = name.starts_with("dray-") && name.ends_with(dir.rsplit('/').next().unwrap());
+            assert!(is_named_well || name == "clusterctl", "{dir} is named {name}");
+
+            let manifest = manifest(dir);
+            let tables = manifest.iter().filter(|(key, _)| key.ends_with("dependencies"));
+            let dependencies = tables.flat_map(|(_, table)| table.as_table().unwrap().keys());
+            for used in dependencies.filter_map(|name| dirs.get(name)) {
+                assert!(layer(used) == layer(dir) || layer(used).1 < layer(dir).1, "{dir} depends on {used}");
+            }
+        }
+    }
+
+    #[test]
+    fn every_crate_is_layered() {
+        let of_crate = |dir| {
+            violations(&root().join(dir).join("src")).into_iter().map(move |one| format!("{dir}: {one}"))
+        };
         // The simulation's one event queue names the messages of every participant, and every participant uses the queue.
-        let found: Vec<_> = crates.into_iter().filter(|dir| *dir != "tests/sim").flat_map(of_crate).collect();
+        let found: Vec<_> =
+            crates().into_iter().filter(|dir| *dir != "tests/sim").flat_map(of_crate).collect();
         assert!(found.is_empty(), "{}", found.join("\n"));
     }
 
     #[track_caller]
     fn check(code: &str, module: &str, used: &[&str]) {
         let module: Vec<String> = module.split("::").map(str::to_owned).collect();
-        assert_eq!(Vec::from_iter(imported(code, &module)), used, "{code}");
+        let paths: Vec<_> = imported(code, &module).iter().map(|path| path.join("::")).collect();
+        assert_eq!(paths, used, "{code}");
     }
 
     #[test]
     fn finds_every_form_of_import() {
-        check("use crate::leader::Session;", "node", &["leader"]);
-        check("use crate::{clock, source::{Source, held}};", "node", &["clock", "source"]);
+        check("use crate::leader::Session;", "node", &["leader::Session"]);
+        check(
+            "use crate::{clock, source::{Source, held}};",
+            "node",
+            &["clock", "source::Source", "source::held"],
+        );
         check("use super::leader;", "node", &["leader"]);
-        check("use super::held::Held;", "source::take", &["source"]);
-        check("use super::super::{leader, node::Node};", "source::take", &["leader", "node"]);
-        check("fn f() { trace!(\"{}\", crate::clock::now()) }", "node", &["clock"]);
+        check("use super::held::Held;", "source::take", &["source::held::Held"]);
+        check("use super::super::{leader, node::Node};", "source::take", &["leader", "node::Node"]);
+        check("fn f() { trace!(\"{}\", crate::clock::now()) }", "node", &["clock::now"]);
         check("mod inner { use super::*; use super::super::leader; }", "node", &["leader", "node"]);
     }
 
@@ -179,6 +251,15 @@ mod tests {
     fn ignores_comments_strings_and_tests() {
         check("//! See [`crate::leader`].\npub(crate) fn f(a: &str) { f(\"crate::leader\") }", "node", &[]);
         check("pub(super) struct A; use std::fmt; mod tests { use crate::leader; }", "node::adopt", &[]);
+    }
+
+    #[test]
+    fn import_counts_between_the_siblings_that_contain_its_ends() {
+        let path = |text: &str| text.split("::").map(String::from).collect::<Vec<_>>();
+
+        let siblings = siblings_above(&path("cmd::apply::project"), &path("cmd::drain::Args"));
+        assert_eq!(siblings, Some(("cmd::apply".into(), "cmd::drain".into())));
+        assert_eq!(siblings_above(&path("cmd"), &path("cmd::drain")), None);
     }
 
     #[test]
