@@ -9,7 +9,8 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 fn main() -> Result<()> {
     println!("cargo:rerun-if-changed=dray");
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    let (public, internal) = (files_in("dray/v1")?, files_in("dray/internal/v1")?);
+    let public = files_in("dray/v1")?;
+    let internal = files_in("dray/internal/v1")?;
     for (name, has_comments) in [("descriptors", false), ("commented.descriptors", true)] {
         let mut compiler = protox::Compiler::new(["."])?;
         compiler.include_imports(true).include_source_info(has_comments).open_files(&public)?;
@@ -56,7 +57,8 @@ fn kinds_macro(all: &FileDescriptorSet) -> String {
             (false, true) => "status",
             (false, false) => "none",
         };
-        let (one, many) = (kind.to_snake_case(), plural.to_snake_case());
+        let one = kind.to_snake_case();
+let many = plural.to_snake_case();
         Some(format!(
             "$define!({kind}, {place}, {one}_service_client::{kind}ServiceClient, get_{one}(Get{kind}Request), \
              list_{many}(List{plural}Request), watch_{many}(Watch{plural}Request));"

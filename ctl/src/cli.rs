@@ -225,7 +225,8 @@ pub(crate) async fn run(cli: Cli, out: &mut Printer) -> anyhow::Result<ExitCode>
 }
 
 async fn dispatch(command: Command, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let (client, namespace) = (|| connection.client(), connection.namespace());
+    let client = || connection.client();
+    let namespace = connection.namespace();
     match command {
         Command::Apply(args) => apply::run(&args, connection, out).await,
         Command::Diff(args) => diff::run(&args, connection, out).await,

@@ -71,14 +71,16 @@ pub(crate) fn resolve_with(
     flags.token = if flags.context.is_some() { saved } else { env.or(saved) };
     flags.saved_ca = context.ca;
     if !flags.has_address() {
-        (flags.server, flags.socket) = (context.servers, context.socket);
+        flags.server = context.servers;
+        flags.socket = context.socket;
     }
     let uses_tls = flags.socket.is_none() && !flags.server.is_empty();
     let env_dir =
         variable("DRAY_CERT_DIR").filter(|_| uses_tls && flags.saved_ca.is_none()).map(PathBuf::from);
     let cert_dir = if flags.context.is_some() { saved_dir.or(env_dir) } else { env_dir.or(saved_dir) };
     flags.cert_dir = flags.cert_dir.or(cert_dir);
-    let (saved, env) = (context.namespace, variable("DRAY_NAMESPACE"));
+    let saved = context.namespace;
+    let env = variable("DRAY_NAMESPACE");
     let namespace = if flags.context.is_some() { saved.or(env) } else { env.or(saved) };
     flags.default_namespace = namespace.as_deref().map(parse_namespace).transpose()?;
     Ok(flags)
@@ -189,7 +191,8 @@ mod tests {
             (Some("flag"), Some("prod"), Some("env"), Some("flag")),
             (None, None, Some("a,b"), None),
         ] {
-            let (namespace, context) = (flag.map(String::from), context.map(String::from));
+            let namespace = flag.map(String::from);
+            let context = context.map(String::from);
             let flags = Connection { namespace, context, ..Default::default() };
             let variable = |name: &str| env.filter(|_| name == "DRAY_NAMESPACE").map(String::from);
             let resolved = resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?)).ok();

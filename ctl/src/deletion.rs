@@ -65,8 +65,8 @@ pub(crate) async fn report_when_deleted(
         let gone = async |out: &mut Printer| wait_until_deleted(client, deleted, out).await;
         with_timeout(client, "waiting for the deletion", out, gone).await?;
     }
-    let (kind, done) =
-        (deleted.kind.singular(), if wait.is_enabled() { "deleted" } else { "is being deleted" });
+    let kind = deleted.kind.singular();
+    let done = if wait.is_enabled() { "deleted" } else { "is being deleted" };
     Ok(deleted.names.iter().try_for_each(|name| out.line(format_args!("{kind}/{name} {done}")))?)
 }
 
@@ -89,7 +89,8 @@ pub(crate) async fn delete_objects(
         let can = can.map(|kind| kind.plural()).collect::<Vec<_>>().join(", ");
         bail_usage!("cannot delete objects of kind {}; supported kinds: {can}", kind.singular());
     };
-    let (mut deleted, mut code) = (Vec::new(), ExitCode::SUCCESS);
+    let mut deleted = Vec::new();
+    let mut code = ExitCode::SUCCESS;
     for name in &target.names {
         let request = options.request(name);
         match client.call(|channel| delete(channel, request.clone())).await {
@@ -133,7 +134,8 @@ async fn delay_reason(client: &Client, kind: ObjectKind, name: &str) -> anyhow::
     let tasks = client.list::<Task>(&Selection::any_of(field, [name])).await?;
     let lost = tasks.into_iter().find(|task| task.phase() == TaskPhase::Unknown);
     let why = |task: Task| {
-        let (id, node) = (task.name(), &task.node);
+        let id = task.name();
+        let node = &task.node;
         format!(
             "; {id} is on lost node {node}. If the machine is permanently down, run `clusterctl delete node {node} --force`"
         )

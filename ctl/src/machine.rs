@@ -272,7 +272,8 @@ fn path_in<'a>(config: &'a Option<Table>, key: &str, default: &'a str) -> &'a st
 }
 
 fn find_package(dir: &Path, package: &str, architecture: &str) -> Result<PathBuf> {
-    let (prefix, suffix) = (format!("{package}_"), format!("_{architecture}.deb"));
+    let prefix = format!("{package}_");
+    let suffix = format!("_{architecture}.deb");
     let entries = std::fs::read_dir(dir).with_context(|| format!("failed to list {}", dir.display()))?;
     let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
     match &names.filter(|name| name.starts_with(&prefix) && name.ends_with(&suffix)).collect::<Vec<_>>()[..] {

@@ -72,8 +72,10 @@ fn applied(request: wire::ApplyRequest) -> wire::ApplyResponse {
 
 #[test]
 fn write_fails_over_with_same_request_id() {
-    let (first, second) = (Recorder::default(), Recorder::default());
-    let (seen_first, seen_second) = (first.clone(), second.clone());
+    let first = Recorder::default();
+    let second = Recorder::default();
+    let seen_first = first.clone();
+    let seen_second = second.clone();
     let schedulers = Schedulers::new()
         .with_dead_socket()
         .with(Script {
@@ -356,7 +358,8 @@ fn draining(tasks: Vec<(&'static str, wire::TaskPhase)>, can_migrate: bool) -> S
     let blocked = running.iter().filter(|_| !can_migrate).map(|(id, _)| why(id)).collect();
     let plan = wire::DrainNodeResponse { migrating, blocked, ..Default::default() };
     let there = |(id, phase): &(&str, wire::TaskPhase)| {
-        let (metadata, phase) = (named(id), (*phase).into());
+        let metadata = named(id);
+        let phase = (*phase).into();
         sent(0, Task(wire::Task { metadata, phase, node: "node-1".into(), ..Default::default() }))
     };
     Script {
@@ -567,8 +570,8 @@ fn lines(texts: &str) -> Vec<wire::LogLine> {
 #[test]
 fn logs_follow_resumes_from_last_position() {
     // The second node's clock is behind the first node's.
-    let (first, second) =
-        (wire::LogCursor { position: 100, at_ms: 9 }, wire::LogCursor { position: 200, at_ms: 2 });
+    let first = wire::LogCursor { position: 100, at_ms: 9 };
+    let second = wire::LogCursor { position: 200, at_ms: 2 };
     let schedulers = Schedulers::new().with(Script {
         logs: Box::new(move |request| {
             let query = (request.tail_lines, request.since.ms(), request.after);
@@ -657,7 +660,8 @@ fn terminal() -> (std::fs::File, std::fs::File) {
 }
 
 fn read_until(master: &mut std::fs::File, text: &str) {
-    let (mut seen, mut piece) = (String::new(), [0; 1024]);
+    let mut seen = String::new();
+    let mut piece = [0; 1024];
     while !seen.contains(text) {
         let n = master.read(&mut piece).unwrap();
         assert!(n > 0, "{seen}");

@@ -209,7 +209,8 @@ impl Machine {
         id: &InstanceId,
         work: impl FnOnce(&Machine, &InstanceId) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (machine, id) = (self.clone(), id.clone());
+        let machine = self.clone();
+        let id = id.clone();
         blocking(move || work(&machine, &id)).await
     }
 

@@ -174,7 +174,8 @@ impl NodeActor {
     /// Writes the node's assignment (desired state) to disk. On failure, the agent continues and retries
     /// later, because its next actions may free disk space.
     async fn persist(&mut self) {
-        let (persisted, state) = (self.store.clone(), self.state.clone());
+        let persisted = self.store.clone();
+        let state = self.state.clone();
         let written = blocking(move || persisted.write(&state)).await;
         self.parts.lifecycle.contact.set_assignment_saved(written.is_ok());
         self.persist_retry_at_ms = written.is_err().then(|| unix_ms() + PERSIST_RETRY_MS);
@@ -262,7 +263,8 @@ impl NodeActor {
 /// agent's main loop must never wait for an fsync.
 async fn sync_assignments(persisted: Arc<StateStore>, mut accepted: watch::Receiver<Arc<Assignment>>) {
     while accepted.changed().await.is_ok() {
-        let (persisted, assignment) = (persisted.clone(), accepted.borrow_and_update().clone());
+        let persisted = persisted.clone();
+        let assignment = accepted.borrow_and_update().clone();
         if let Err(error) = blocking(move || persisted.write_synced(&assignment)).await {
             tracing::warn!("failed to sync the assignment to disk; retrying: {error:#}");
             accepted.mark_changed();

@@ -331,8 +331,8 @@ impl PeerService for AgentService {
         &self,
         request: Request<YieldFloatingIpRequest>,
     ) -> RpcResult<YieldFloatingIpResponse> {
-        let (target, migration) =
-            (require_node(&request)?, dray_model::ids::MigrationId(request.get_ref().migration));
+        let target = require_node(&request)?;
+        let migration = dray_model::ids::MigrationId(request.get_ref().migration);
         self.floating_ips
             .yield_to(&target, migration)
             .map_err(|error| Status::failed_precondition(error.to_string()))?;

@@ -38,7 +38,8 @@ impl Reason {
 
     /// Builds the gRPC error for this reason, naming the fields of the request that caused it.
     pub fn with_violations(self, invalid: &ValidationError) -> Status {
-        let (mut details, mut bytes) = (ErrorDetails::new(), 0);
+        let mut details = ErrorDetails::new();
+        let mut bytes = 0;
         for Violation { mut field, mut problem } in invalid.violations.iter().cloned() {
             shorten(&mut field, 200);
             shorten(&mut problem, 600);

@@ -155,7 +155,8 @@ async fn start_replica(
         Some(cluster) => tracing::info!(%cluster, last_term, last_index, "opened the Raft log"),
         None => tracing::warn!("{}", ReadError::Uninitialized),
     }
-    let (committed, tick) = (replica.committed(), config.timing.tick());
+    let committed = replica.committed();
+    let tick = config.timing.tick();
     let (handle, mut failure) = host::start(host::HostParts { replica, log, peers, tick })?;
     tokio::select! {
         () = handle.wait_applied(committed) => Ok((handle, failure)),

@@ -194,7 +194,8 @@ impl Cluster {
     /// Returns this scheduler's status.
     pub fn local_status(&self) -> VoterStatus {
         let raft_status = self.handle.status();
-        let (config, (last_term, last_index)) = (self.handle.config(), self.handle.last_entry());
+        let config = self.handle.config();
+        let (last_term, last_index) = self.handle.last_entry();
         VoterStatus {
             id: self.id,
             address: self.address.to_string(),
@@ -291,7 +292,8 @@ impl Cluster {
 
     /// Rejects an operation that needs a newer cluster version, naming the schedulers that block the upgrade.
     async fn check_cluster_version(&self, op: &Op) -> Result<(), ProposeError> {
-        let (needs, current) = (op.min_version(), self.handle.view(State::cluster_version));
+        let needs = op.min_version();
+        let current = self.handle.view(State::cluster_version);
         if needs <= current {
             return Ok(());
         }

@@ -78,7 +78,8 @@ impl Services {
         let listener = listen_on(listen).with_context(|| format!("failed to listen on {listen}"))?;
         let accepting = self.credentials.clone().accept(listener, queues);
         let mut builder = self.user_routes();
-        let (cluster, transfers) = (|| self.cluster.clone(), || self.transfers.clone());
+        let cluster = || self.cluster.clone();
+        let transfers = || self.transfers.clone();
         let sessions = SessionService {
             cluster: cluster(),
             sessions: self.sessions.clone(),
@@ -92,7 +93,8 @@ impl Services {
         builder.add_service(InterceptedService::new(self.endpoints.server(), nodes_only));
         let router = self.router(builder);
         let serve = |mut accepted: mpsc::Receiver<AcceptedConnection>| {
-            let (router, mut connections) = (router.clone(), Connections::new(stop.clone()));
+            let router = router.clone();
+            let mut connections = Connections::new(stop.clone());
             async move {
                 while let Some(Ok(stream)) = connections.until_stopped(accepted.recv()).await.flatten() {
                     // This fails only if the client has already disconnected.
@@ -103,7 +105,8 @@ impl Services {
                 connections.close().await;
             }
         };
-        let (to_schedulers, to_others) = (raft_runtime.spawn(serve(from_schedulers)), serve(from_others));
+        let to_schedulers = raft_runtime.spawn(serve(from_schedulers));
+        let to_others = serve(from_others);
         Ok(async move {
             tokio::select! {
                 () = to_others => {}
@@ -122,7 +125,8 @@ impl Services {
         path: &Path,
         stop: CancellationToken,
     ) -> Result<impl Future<Output = ()> + Send + 'static> {
-        let (listener, router) = (bind(path)?, self.router(self.user_routes()));
+        let listener = bind(path)?;
+        let router = self.router(self.user_routes());
         let mut connections = Connections::new(stop);
         Ok(async move {
             while let Some(accepted) = connections.until_stopped(listener.accept()).await {
@@ -144,7 +148,8 @@ impl Services {
         let mut builder = Routes::builder();
         let health = HealthServer::new(HealthService::from_health_reporter(self.health.clone()));
         builder.add_service(health.max_decoding_message_size(SHORT_REQUEST_BYTES_MAX));
-        let (cluster, transfers) = (self.cluster.clone(), self.transfers.clone());
+        let cluster = self.cluster.clone();
+        let transfers = self.transfers.clone();
         Api::new(cluster, self.credentials.clone(), transfers, self.audit.clone()).add_to(&mut builder);
         builder
     }

@@ -53,7 +53,8 @@ pub(crate) fn project(merged: &MergedProject, report: &mut Diagnostics) -> Proje
             .map(|(_, node)| Manifest(node.clone()))
             .collect()
     };
-    let (secrets, configs) = (of(DataKind::Secret), of(DataKind::Config));
+    let secrets = of(DataKind::Secret);
+    let configs = of(DataKind::Config);
     let origin = merged.root.find("name").unwrap_or(&merged.root);
     let mut namespace = origin.with_keys(&[("apiVersion", "dray/v1"), ("kind", "Namespace")]);
     namespace.set("metadata.name", origin.with_text(&merged.name));
@@ -76,7 +77,8 @@ fn workloads(cx: &mut Context<'_>) -> Result<(Vec<Workload>, Vec<String>)> {
     keys::check_project(&cx.merged.root, cx.report)?;
     let services = services::all(cx)?;
     let groups = groups::all(&services)?;
-    let (mut workloads, mut inactive) = (Vec::new(), Vec::new());
+    let mut workloads = Vec::new();
+    let mut inactive = Vec::new();
     for group in &groups {
         match group.main() {
             Some(main) => workloads.push(Workload {

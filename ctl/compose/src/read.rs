@@ -200,7 +200,8 @@ impl Reader<'_> {
         }
         let other = extends.find("file").map(extended_file).transpose()?;
         let document = other.as_ref().unwrap_or(document);
-        let (name, services) = (extends.required("service")?.text()?, document.entries_at("services")?);
+        let name = extends.required("service")?.text()?;
+        let services = document.entries_at("services")?;
         let Some((_, base)) = services.iter().find(|(known, _)| known == name) else {
             let hint = suggestion(name, services.iter().map(|(known, _)| known.as_str()));
             return Err(extends.diagnostic(format!("service {name:?} not found{hint}")));

@@ -31,7 +31,8 @@ impl Binaries {
             );
             Ok(program)
         };
-        let (scheduler, agent) = (find("dray-scheduler")?, find("dray-node-agent")?);
+        let scheduler = find("dray-scheduler")?;
+        let agent = find("dray-node-agent")?;
         Ok(Self { scheduler, agent, hollow: dir.join("dray-hollow"), clusterctl: this.clone() })
     }
 

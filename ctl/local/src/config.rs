@@ -48,7 +48,8 @@ pub(crate) fn config(
 
 /// Renders the configuration file of `dray-hollow`, which simulates `count` nodes for scalability tests.
 fn hollow(layout: &Layout, count: u32) -> String {
-    let (schedulers, key_file) = (schedulers(layout), path(&layout.cluster_key()));
+    let schedulers = schedulers(layout);
+    let key_file = path(&layout.cluster_key());
     format!("schedulers = {schedulers}\nkey_file = {key_file}\ncount = {count}\n")
 }
 

@@ -81,7 +81,8 @@ fn start(layout: &Layout, name: &str, program: &Path, arguments: &[&OsStr]) -> R
 /// Starts pasta (user-mode networking) in `fabric`, the network namespace of the local cluster's bridge, and
 /// waits until that namespace has a default route.
 fn start_pasta(layout: &Layout, fabric: &NetNs) -> Result<()> {
-    let (pin, resolver) = (layout.fabric(), RESOLVER.to_string());
+    let pin = layout.fabric();
+    let resolver = RESOLVER.to_string();
     let options =
         ["--foreground", "--quiet", "--runas", "0", "--config-net", "--dns-forward", &resolver, "--netns"];
     let arguments: Vec<&OsStr> = options.iter().map(OsStr::new).chain([pin.as_os_str()]).collect();

@@ -348,7 +348,9 @@ mod tests {
 
     #[test]
     fn clusters_in_different_directories_do_not_collide() {
-        let (default, one, other) = (layout(DEFAULT_DIR), layout("/tmp/c1"), layout("/tmp/c2"));
+        let default = layout(DEFAULT_DIR);
+        let one = layout("/tmp/c1");
+        let other = layout("/tmp/c2");
         let node =
             |layout: &Layout| layout.netns(Member::node(1)).file_name().unwrap().to_str().unwrap().to_owned();
         for (owner, name, owns) in [

@@ -104,7 +104,8 @@ async fn up_and_down_leave_nothing_behind() {
 #[tokio::test]
 async fn members_share_network_and_nodes_have_private_run() {
     let cluster = Cluster::up().await;
-    let (layout, node) = (cluster.layout(), Member::node(1));
+    let layout = cluster.layout();
+    let node = Member::node(1);
     let scheduler = Member::scheduler(1);
     let listener =
         namespaces::inside(layout, scheduler, || Ok(TcpListener::bind(scheduler.listen())?)).unwrap();
@@ -151,7 +152,8 @@ async fn kept_data_survives_restart() {
 #[tokio::test]
 async fn down_removes_untracked_resources() {
     let cluster = Cluster::up().await;
-    let (layout, node) = (cluster.layout(), Member::node(1));
+    let layout = cluster.layout();
+    let node = Member::node(1);
     // A daemon without a record, a shell in a namespace, a stray mount and a container's frozen cgroup.
     let daemon = cluster.process(node);
     fs::remove_file(layout.process_record(node)).unwrap();
@@ -206,7 +208,8 @@ async fn host_network_is_unchanged() {
 
 #[tokio::test]
 async fn concurrent_clusters_are_independent() {
-    let (one, other) = (Cluster::up().await, Cluster::up().await);
+    let one = Cluster::up().await;
+    let other = Cluster::up().await;
     let kept = other.process(Member::node(1));
     one.down(Retain::Nothing);
     assert!(kept.is_alive());
@@ -220,7 +223,8 @@ async fn concurrent_clusters_are_independent() {
 #[tokio::test]
 async fn name_collision_is_rejected_and_owner_untouched() {
     let cluster = Cluster::up().await;
-    let (home, mark) = (&cluster.layout().dir, cluster.layout().owner_mark());
+    let home = &cluster.layout().dir;
+    let mark = cluster.layout().owner_mark();
     let other = cluster.dir.path().join("other");
     let give = |from: &Path, to: &Path| {
         fs::rename(from, to).unwrap();
@@ -248,7 +252,8 @@ async fn name_collision_is_rejected_and_owner_untouched() {
 #[tokio::test]
 async fn copied_directory_is_independent_of_original() {
     let cluster = Cluster::up().await;
-    let (home, copy) = (&cluster.layout().dir, cluster.dir.path().join("copy"));
+    let home = &cluster.layout().dir;
+    let copy = cluster.dir.path().join("copy");
     for file in ["cluster.json", "scheduler-1/process.json", "node-1/process.json"] {
         fs::create_dir_all(copy.join(file).parent().unwrap()).unwrap();
         fs::copy(home.join(file), copy.join(file)).unwrap();

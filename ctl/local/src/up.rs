@@ -156,7 +156,8 @@ pub(crate) fn start_member(layout: &Layout, member: Member, binaries: &Binaries)
         return Ok(None);
     }
     ensure!(program.exists(), "{} not found; build it, or install it next to clusterctl", program.display());
-    let (config, log) = (layout.config(member), layout.log(member));
+    let config = layout.config(member);
+    let log = layout.log(member);
     let arguments = [OsStr::new("--config"), config.as_os_str()];
 
     let process = namespaces::inside(layout, member, || process::start(program, &arguments, &log))?;

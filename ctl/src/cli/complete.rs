@@ -72,7 +72,8 @@ fn names(kind: ObjectKind) -> Vec<String> {
     let list = async {
         let typed = Cli::command().ignore_errors(true).try_get_matches_from(typed_words())?;
         let connection = context::resolve(Connection::from_arg_matches(&typed)?)?;
-        let (client, scope) = (connection.client()?, Scope::One(connection.namespace()));
+        let client = connection.client()?;
+        let scope = Scope::One(connection.namespace());
         let selection = kind.selection("", scope);
         let objects =
             tokio::time::timeout(COMPLETION_TIMEOUT, object::select(&client, kind, &selection)).await??;

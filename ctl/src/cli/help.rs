@@ -50,7 +50,8 @@ const EQUIVALENTS: &[(&str, &str)] = &[
 /// subcommands by topic, because clap can't group them.
 pub(super) fn command() -> Command {
     let command = Cli::command();
-    let (heading, literal) = (*command.get_styles().get_header(), *command.get_styles().get_literal());
+    let heading = *command.get_styles().get_header();
+    let literal = *command.get_styles().get_literal();
     let line = |name| {
         let about = command.find_subcommand(name).and_then(Command::get_about).cloned().unwrap_or_default();
         format!("  {literal}{name:<13}{literal:#} {about}\n")

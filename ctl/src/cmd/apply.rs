@@ -264,7 +264,8 @@ fn change(result: &Applied) -> Change {
 }
 
 fn report_object(result: &ObjectResult, dry_run: bool, out: &mut Printer) -> std::io::Result<()> {
-    let (change, dry) = (enum_name::change(result.change()), dry_suffix(dry_run));
+    let change = enum_name::change(result.change());
+    let dry = dry_suffix(dry_run);
     let fields = match &result.changed_fields[..] {
         [] => String::new(),
         fields => format!(": {}", fields.join(", ")),

@@ -69,7 +69,8 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     let session = Session::open(client, &wanted).await?;
     let sends = session.attached.stdin && !args.no_stdin;
     let is_raw = sends && session.attached.tty && std::io::stdin().is_terminal();
-    let (mut terminated, mut hung_up) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
+    let mut terminated = signal(SignalKind::terminate())?;
+    let mut hung_up = signal(SignalKind::hangup())?;
     // Every exit path from here drops `_raw`, which restores the terminal. In raw mode, lines need an
     // explicit carriage return.
     let _raw = is_raw.then(RawMode::enter).transpose().context("failed to put the terminal into raw mode")?;
@@ -81,7 +82,8 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     };
     let how = keys.as_ref().map_or("ctrl-c", |keys| &keys.text);
     out.note(format_args!("Attached to {}; detach with {how}.{no_input}\r", wanted.task));
-    let ((typing, typed), (detach, detached)) = (mpsc::channel(16), oneshot::channel());
+    let (typing, typed) = mpsc::channel(16);
+    let (detach, detached) = oneshot::channel();
     if sends {
         std::thread::spawn(move || read_stdin(&typing, keys, detach));
     }

@@ -124,7 +124,8 @@ async fn restore(
     client: &Client,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let (size, scheduler) = (upload::checked_size(path)?, cluster_status::founder(client).await?);
+    let size = upload::checked_size(path)?;
+    let scheduler = cluster_status::founder(client).await?;
     let send = async |channel, chunks: BoxStream<'static, _>| {
         let start = tokio_stream::once(Message::Start(RestoreClusterStart { validate_only }));
         let requests =

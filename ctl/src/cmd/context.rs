@@ -78,7 +78,8 @@ pub(crate) fn run(args: &Args, flags: &Connection, out: &mut Printer) -> Result<
                 .with_context(|| format!("failed to read a context from {}", file.display()))?;
             match config.contexts.get_mut(name).filter(|old| old.is_renewed_by(&context)) {
                 Some(old) => {
-                    (old.token, old.ca) = (context.token, context.ca);
+                    old.token = context.token;
+                    old.ca = context.ca;
                     format!("context/{name} has a new token")
                 }
                 None => insert(&mut config, name, context)?,

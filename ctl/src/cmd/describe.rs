@@ -75,7 +75,8 @@ pub(super) async fn describe_objects(
 async fn usage(client: &Client, object: &Object) -> Option<String> {
     /// Maximum number of tasks in the usage table of `clusterctl describe`, which lists the busiest first.
     const MAX_USAGE_ROWS: usize = 20;
-    let (kind, name) = (object.kind(), object.name());
+    let kind = object.kind();
+    let name = object.name();
     let (workload, node) = match object {
         Object::Task(task) => (task.workload.as_str(), Some(task.node.as_str())),
         Object::Workload(_) => (name.as_str(), None),
@@ -101,7 +102,8 @@ async fn related_objects(client: &Client, whole: &Object) -> anyhow::Result<Vec<
 /// Selects the most recent objects of `kind` that belong to the object `whole`, such as a workload's events,
 /// preserving their order.
 pub(super) fn latest_related(whole: &Object, kind: ObjectKind, all: &[Object]) -> Vec<Object> {
-    let (whole_kind, name) = (whole.kind(), whole.name());
+    let whole_kind = whole.kind();
+    let name = whole.name();
     let parts = all.iter().rev().filter(|part| part.is_part_of(whole_kind, &name));
     let mut latest: Vec<Object> = parts.take(kind.info().max_listed).cloned().collect();
     latest.reverse();

@@ -331,7 +331,8 @@ impl DrainTracker<'_> {
                 return None;
             }
             WatchEvent::Restarted => {
-                (self.migrations, self.migrations_synced) = (BTreeMap::new(), false);
+                self.migrations = BTreeMap::new();
+                self.migrations_synced = false;
                 return None;
             }
             WatchEvent::Removed(_) => return None,
@@ -428,7 +429,8 @@ mod tests {
         for (id, end) in [("web-0", MigrationPhase::Cleaned), ("web-1", MigrationPhase::Aborted)] {
             for (node, phase) in [("a", MigrationPhase::Prepared), ("b", end)] {
                 let task = Task { node: node.into(), ..Task::named(id) };
-                let (source, phase) = ("a".into(), phase.into());
+                let source = "a".into();
+                let phase = phase.into();
                 let migration = Migration { task: id.into(), source, phase, ..Migration::named(id) };
                 drain.task(WatchEvent::Updated(task));
                 drain.migration(WatchEvent::Updated(migration));

@@ -148,7 +148,8 @@ async fn relay(
     out: &mut Printer,
 ) -> anyhow::Result<u8> {
     let mut resized = signal(SignalKind::window_change())?;
-    let (mut terminated, mut hung_up) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
+    let mut terminated = signal(SignalKind::terminate())?;
+    let mut hung_up = signal(SignalKind::hangup())?;
     loop {
         // Cancel-safe: a partial message stays in the stream, and an unreceived signal stays pending.
         tokio::select! {

@@ -202,7 +202,8 @@ pub(super) fn report(
     match format {
         Format::Table | Format::Wide => {
             for image in images {
-                let (name, size) = (image.name(), bytes(image.size_bytes));
+                let name = image.name();
+                let size = bytes(image.size_bytes);
                 out.line(format_args!("image/{name} {done}: {}, {size}", image.digest))?;
             }
         }

@@ -192,7 +192,8 @@ async fn default_floating_ip(client: &Client) -> Result<Option<String>> {
 }
 
 fn options(args: &EnableArgs) -> Result<Value> {
-    let (mut data, mut lines) = (json!({}), Vec::new());
+    let mut data = json!({});
+    let mut lines = Vec::new();
     lines.extend(args.email.iter().map(|email| format!("email {email}")));
     lines.extend(args.acme_server.iter().map(|url| format!("acme_ca {url}")));
     if let Some(path) = &args.acme_ca {

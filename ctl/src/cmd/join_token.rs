@@ -80,7 +80,8 @@ pub(super) struct LabelFlags {
 impl LabelFlags {
     /// Returns the request for a token with these labels.
     pub(super) fn request(&self, kind: JoinTokenKind, node: Option<&str>) -> CreateJoinTokenRequest {
-        let (labels, node) = (self.labels.iter().cloned().collect(), node.unwrap_or_default().into());
+        let labels = self.labels.iter().cloned().collect();
+        let node = node.unwrap_or_default().into();
         CreateJoinTokenRequest { kind: kind.into(), labels, node, ..Default::default() }
     }
 }
@@ -125,7 +126,8 @@ pub(super) async fn with_token(
     join: impl AsyncFnOnce(String) -> anyhow::Result<()>,
 ) -> anyhow::Result<String> {
     let (token, text) = create(client, request, Duration::from_secs(600)).await?;
-    let (joined, all) = (join(text).await, get_all(client).await);
+    let joined = join(text).await;
+    let all = get_all(client).await;
     // On failure, the token expires.
     let _ = delete(client, &token.id).await;
     let used = joined.and(all)?.tokens.into_iter().find(|one| one.id == token.id && !one.used_by.is_empty());

@@ -271,7 +271,8 @@ async fn bring_up(dir: &Path, options: &UpOptions, timeout: Duration, out: &mut 
         up.await.context("failed to start the local cluster (run `clusterctl local down` to clean up)")?;
     drop(waiting);
     let Layout { dir, schedulers, nodes, .. } = cluster.layout();
-    let (schedulers, nodes) = (count(schedulers, "scheduler"), count(nodes, "node"));
+    let schedulers = count(schedulers, "scheduler");
+    let nodes = count(nodes, "node");
     let took = start.elapsed().as_secs_f64();
     out.note(format_args!("{schedulers} and {nodes} ready in {} ({took:.1}s)", dir.display()));
     if crate::context::resolve(Connection::default()).is_ok_and(|next| next.local_dir().is_none()) {

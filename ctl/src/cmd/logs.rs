@@ -194,7 +194,8 @@ impl<'a> LogPrinter<'a> {
 
     /// Prints a task's log, or a warning if it can't be fetched. Returns whether it was fetched.
     async fn run_or_warn(self) -> anyhow::Result<bool> {
-        let (out, task) = (self.out, self.request.task.clone());
+        let out = self.out;
+        let task = self.request.task.clone();
         match self.run().await {
             Err(error) if error.is::<CallError>() => {
                 out.borrow_mut().warning(format_args!("{task}: {error:#}"));

@@ -88,7 +88,8 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
             return resumable(async |out| remove::run(args, connection, out).await, out).await;
         }
         Command::Approve { node, claims, yes } => {
-            let (name, claims) = (bare_name(ObjectKind::Node, node)?, claims.clone().unwrap_or_default());
+            let name = bare_name(ObjectKind::Node, node)?;
+            let claims = claims.clone().unwrap_or_default();
             let validate_only = claims.is_empty() && !yes;
             let request = ApproveNodeRequest { name: name.clone(), claims, validate_only };
             match &*printable(&approve(&connection.client()?, request).await?, "") {

@@ -80,7 +80,8 @@ fn target_name(target: &str) -> anyhow::Result<String> {
 
 /// Runs `clusterctl port-forward` until Ctrl-C.
 pub(crate) async fn run(args: &Args, client: Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let (to, client) = (target_name(&args.target)?, Rc::new(client));
+    let to = target_name(&args.target)?;
+    let client = Rc::new(client);
     check_target_exists(&client, &to).await?;
     let connections = LocalSet::new();
     for pair in &args.ports {
@@ -118,7 +119,8 @@ async fn check_target_exists(client: &Client, to: &str) -> anyhow::Result<()> {
 
 async fn serve(listener: TcpListener, client: Rc<Client>, to: String, port: u16) {
     while let Ok((stream, _)) = listener.accept().await {
-        let (client, to) = (client.clone(), to.clone());
+        let client = client.clone();
+        let to = to.clone();
         spawn_local(async move {
             match Tunnel::open(&client, &to, port).await {
                 Ok(tunnel) => tunnel.relay(stream).await,

@@ -46,11 +46,13 @@ pub(crate) async fn run(
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await;
     let listener = listener.with_context(|| format!("failed to listen on port {}", args.port))?;
     out.line(format!("Proxying to tasks and workloads on socks5h://localhost:{}", args.port))?;
-    let (connections, client) = (LocalSet::new(), Rc::new(client));
+    let connections = LocalSet::new();
+    let client = Rc::new(client);
     let namespace = namespace.to_owned();
     connections.spawn_local(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (client, namespace) = (client.clone(), namespace.clone());
+            let client = client.clone();
+            let namespace = namespace.clone();
             spawn_local(async move {
                 if let Err(error) = serve(&client, &namespace, stream).await {
                     eprintln!("{error:#}");

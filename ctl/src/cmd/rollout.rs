@@ -142,7 +142,8 @@ async fn undo(args: &UndoArgs, client: &Client, out: &mut Printer) -> anyhow::Re
     let undone: Workload = client.call(undo).await?;
     let status = workload_status(&undone);
     let like = status.revisions.last().map_or(0, |revision| revision.copy_of);
-    let (name, dry) = (undone.name(), dry_suffix(args.dry_run));
+    let name = undone.name();
+    let dry = dry_suffix(args.dry_run);
     out.line(format_args!(
         "workload/{name} rolling back to revision {like} (new revision {}){dry}",
         status.revision

@@ -191,7 +191,8 @@ async fn attach(args: &Args, name: &str, client: &Client, out: &mut Printer) -> 
         let command = if argv.is_empty() { shell() } else { argv };
         return exec::run(&exec::Args::new(task, command, args.stdin, args.tty), client, out).await;
     }
-    let (follow, mut last_exit) = (logs::Args::follow(task.clone()), None);
+    let follow = logs::Args::follow(task.clone());
+    let mut last_exit = None;
     // Cancel-safe: the watch stores each exit status as soon as it sees it.
     tokio::select! {
         followed = logs::run(&follow, client, namespace::of(name), out) => followed?,

@@ -125,7 +125,8 @@ async fn wait_for_promotion(client: &Client, id: u64, out: &mut Printer) -> anyh
                 return Ok(status.schedulers.iter().filter(|one| !one.learner).count());
             }
             Some(new) if new.reachable => {
-                let (applied, all) = (new.applied, status.index);
+                let applied = new.applied;
+                let all = status.index;
                 waiting.set_message(
                     out,
                     format!("scheduler/{id}: catching up, at log entry {applied} of {all}"),

@@ -146,7 +146,8 @@ impl From<PutConfigResponse> for Stored {
 impl Stored {
     /// Prints whether the secret or config changed, and the effects on the workloads that use it.
     pub(super) fn report(&self, dry_run: bool, out: &mut Printer) -> std::io::Result<()> {
-        let (kind, name) = (self.object.kind().singular(), self.object.name());
+        let kind = self.object.kind().singular();
+        let name = self.object.name();
         out.line(format_args!("{kind}/{name} {}{}", enum_name::change(self.change), dry_suffix(dry_run)))?;
         self.effects.iter().try_for_each(|effect| out.line(format_args!("  {effect}")))
     }
@@ -194,7 +195,9 @@ async fn put(
     mode: PutMode,
 ) -> Result<Stored, CallError> {
     let binary_data = entries.into_iter().map(|(key, value)| (key, value.into())).collect();
-    let (mode, request_id, validate_only) = (mode.into(), request_id(), args.dry_run);
+    let mode = mode.into();
+    let request_id = request_id();
+    let validate_only = args.dry_run;
     match kind {
         SecretKind::Secret | SecretKind::Registry => {
             let secret = Some(wire::Secret { binary_data, ..wire::Secret::named(&args.name) });
@@ -219,7 +222,8 @@ async fn show(source: SecretRef, client: &Client, out: &mut Printer) -> anyhow::
         );
     };
     let reveal = async |channel| {
-        let (name, key) = (name.clone(), key.clone());
+        let name = name.clone();
+        let key = key.clone();
         match kind {
             SecretKind::Secret | SecretKind::Registry => {
                 SecretServiceClient::new(channel).reveal_secret(wire::RevealSecretRequest { name, key }).await

@@ -59,7 +59,8 @@ pub(crate) async fn run(
     namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let (wanted, name) = (args.container.reference()?, args.name.as_deref());
+    let wanted = args.container.reference()?;
+    let name = args.name.as_deref();
     match (short(&wanted.task).as_str(), name) {
         ("nodes" | "node" | "no", _) => {
             return usage::nodes(client, name, args.output, out).await.map(|()| ExitCode::SUCCESS);

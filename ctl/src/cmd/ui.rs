@@ -65,7 +65,8 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     let port = args.port.unwrap_or(0);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.with_context(|| format!("failed to listen on port {port}"))?;
-    let (address, (tokens, token)) = (listener.local_addr()?, watch::channel(new_token()));
+    let address = listener.local_addr()?;
+    let (tokens, token) = watch::channel(new_token());
     // Whatever has used a fixed port before, such as a forwarded task, may have left a service worker on its origin.
     let host = args
         .port
@@ -92,7 +93,8 @@ fn new_token() -> String {
 }
 
 fn router(client: Client, token: watch::Receiver<String>) -> Router {
-    let (client, mut current) = (Arc::new(client), token.clone());
+    let client = Arc::new(client);
+    let mut current = token.clone();
     let forward = async move |request: Request| {
         current.mark_unchanged();
         // A call ends together with the token that has started it.

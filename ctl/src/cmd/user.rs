@@ -87,7 +87,8 @@ struct PutArgs {
 
 /// Runs a `clusterctl user` subcommand.
 pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let (kind, client) = (ObjectKind::User, &connection.client()?);
+    let kind = ObjectKind::User;
+    let client = &connection.client()?;
     match &args.command {
         Command::Add { user, token } => add(user, token, connection, out).await?,
         Command::Set(args) => {
@@ -128,7 +129,8 @@ async fn add(
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     args.check_scope(connection)?;
-    let (name, client) = (&args.name, &connection.client()?);
+    let name = &args.name;
+    let client = &connection.client()?;
     let another = format!("`clusterctl token create {name} -o context` prints a context");
     ensure!(client.find::<User>(name).await?.is_none(), "user/{name} already exists; {another}");
     put(args, User::named(name), client).await?;

@@ -202,7 +202,8 @@ async fn failover(task: &str, dry_run: bool, client: &Client, out: &mut Printer)
         .call(async |channel| VolumeServiceClient::new(channel).failover_volumes(request.clone()).await)
         .await?;
     for volume in done.items {
-        let (name, node) = (volume.name(), &volume.node);
+        let name = volume.name();
+        let node = &volume.node;
         out.line(format_args!("volume/{name} failed over to {node}{}", dry_suffix(dry_run)))?;
     }
     Ok(())

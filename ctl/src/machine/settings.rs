@@ -145,7 +145,8 @@ mod tests {
             "name = 'a'\nlisten = '10.0.0.1:7'\nopen_nodes = true\n[capacity]\npids = 9".parse().unwrap();
         let node_setting = ["capacity.memory=4Gi", "first_id=65536"].map(|text| text.parse().unwrap()).into();
         let settings = Settings { node_setting, ..Settings::default() };
-        let (name, other) = ("a".parse().unwrap(), Ipv4Addr::new(10, 0, 0, 2));
+        let name = "a".parse().unwrap();
+        let other = Ipv4Addr::new(10, 0, 0, 2);
         let new = settings.node(Some(&old), (&name, other), &[]).unwrap();
         assert_eq!(new["capacity"].to_string(), "{ memory = \"4Gi\", pids = 9 }");
         assert_eq!((&new["first_id"], &new["open_nodes"]), (&65536.into(), &true.into()));

@@ -95,7 +95,9 @@ fn rejects_duplicate_workload_name() {
 #[test]
 fn directory_is_read_alphabetically() {
     let named = |name: &str| GOOD.replace("name: redis", &format!("name: {name}"));
-    let (b, a, j) = (named("b"), named("a"), named("j"));
+    let b = named("b");
+    let a = named("a");
+    let j = named("j");
     let json = serde_json::to_string(&Json::of(load_text(&j).unwrap()[0].workload().unwrap())).unwrap();
     let files = [
         ("2.yml", b.as_str()),

@@ -25,8 +25,10 @@ impl ApiObject for wire::IpPool {
     }
 
     fn cells(&self, now_ms: u64) -> Cells {
-        let (spec, status) = (self.spec.clone().unwrap_or_default(), self.status.clone().unwrap_or_default());
-        let (used, age) = (format!("{}/{}", status.tasks.len(), status.size), age(self.created_ms(), now_ms));
+        let spec = self.spec.clone().unwrap_or_default();
+        let status = self.status.clone().unwrap_or_default();
+        let used = format!("{}/{}", status.tasks.len(), status.size);
+        let age = age(self.created_ms(), now_ms);
         let narrow = vec![
             self.name().into(),
             spec.network,
@@ -39,7 +41,8 @@ impl ApiObject for wire::IpPool {
     }
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
-        let (spec, status) = (self.spec.clone().unwrap_or_default(), self.status.clone().unwrap_or_default());
+        let spec = self.spec.clone().unwrap_or_default();
+        let status = self.status.clone().unwrap_or_default();
         let head = fields(&[
             ("Name", self.name().into()),
             ("Labels", pairs(&self.metadata().labels)),

@@ -28,7 +28,8 @@ impl ApiObject for wire::Namespace {
     }
 
     fn cells(&self, now_ms: u64) -> Cells {
-        let ([cpu, memory, disk], (state, workloads)) = (usage(self), summary(self));
+        let [cpu, memory, disk] = usage(self);
+        let (state, workloads) = summary(self);
         let age = if self.created_ms() == 0 { String::new() } else { age(self.created_ms(), now_ms) };
         (
             vec![self.name().into(), state, workloads, cpu, memory, disk, age],
@@ -37,7 +38,8 @@ impl ApiObject for wire::Namespace {
     }
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
-        let ([cpu, memory, disk], (state, _)) = (usage(self), summary(self));
+        let [cpu, memory, disk] = usage(self);
+        let (state, _) = summary(self);
         let [tasks, objects, stored, artifacts] = footprint(self);
         let summary = fields(&[
             ("Name", self.name().into()),

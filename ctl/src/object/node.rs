@@ -37,7 +37,8 @@ impl ApiObject for wire::Node {
     }
 
     fn cells(&self, now_ms: u64) -> Cells {
-        let (capacity, reserved) = (self.capacity.unwrap_or_default(), self.reserved.unwrap_or_default());
+        let capacity = self.capacity.unwrap_or_default();
+        let reserved = self.reserved.unwrap_or_default();
         let about = self.capabilities.clone().unwrap_or_default();
         let measured = |of: fn(&wire::ResourceAmounts) -> u64| {
             self.used.map_or("-".into(), |part| {
@@ -67,7 +68,8 @@ impl ApiObject for wire::Node {
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
         let about = self.capabilities.clone().unwrap_or_default();
-        let (capacity, reserved) = (self.capacity.unwrap_or_default(), self.reserved.unwrap_or_default());
+        let capacity = self.capacity.unwrap_or_default();
+        let reserved = self.reserved.unwrap_or_default();
         let mut text = fields(&[
             ("Name", self.name().into()),
             ("Labels", pairs(&self.metadata().labels)),

@@ -26,7 +26,8 @@ impl ApiObject for wire::Workload {
     }
 
     fn cells(&self, now_ms: u64) -> Cells {
-        let (spec, status) = (self.spec.clone().unwrap_or_default(), status(self));
+        let spec = self.spec.clone().unwrap_or_default();
+        let status = status(self);
         let containers = spec.template.iter().flat_map(|template| &template.containers);
         let kind = enum_name::of(spec.r#type());
         let is_suspended = spec.cron.as_ref().is_some_and(|cron| cron.suspended);
@@ -51,13 +52,15 @@ impl ApiObject for wire::Workload {
             requested(&spec, |asked| &asked.cpu, |CpuMillis(millis)| millis).map(cpu).unwrap_or_default();
         let memory =
             requested(&spec, |asked| &asked.memory, |MemoryBytes(size)| size).map(bytes).unwrap_or_default();
-        let (address, ports) = (status.service_ip.clone(), ports(&spec));
+        let address = status.service_ip.clone();
+        let ports = ports(&spec);
         let images = containers.map(|container| container.image.as_str()).collect::<Vec<_>>().join(",");
         (narrow, vec![address, ports, images, cpu, memory, pairs(&self.metadata().labels)])
     }
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
-        let (spec, status) = (self.spec.clone().unwrap_or_default(), status(self));
+        let spec = self.spec.clone().unwrap_or_default();
+        let status = status(self);
         let mut text = fields(&[
             ("Name", self.name().into()),
             ("Labels", pairs(&self.metadata().labels)),
@@ -160,8 +163,8 @@ fn wanted(workload: &wire::Workload) -> u32 {
 }
 
 fn tasks(workload: &wire::Workload) -> String {
-    let (wanted, wire::WorkloadStatus { running, ready, updated, succeeded, .. }) =
-        (wanted(workload), status(workload));
+    let wanted = wanted(workload);
+    let wire::WorkloadStatus { running, ready, updated, succeeded, .. } = status(workload);
     if is_job(workload) {
         return format!("{wanted} desired, {running} running, {succeeded} succeeded");
     }

@@ -22,7 +22,8 @@ pub(super) fn log_text(bytes: &[u8]) -> String {
     let (text, end) =
         text.strip_suffix('\n').map_or((&*text, ""), |line| (line.trim_end_matches('\r'), "\n"));
     let mut parts = text.split('\x1b');
-    let (mut shown, mut reset) = (printable(parts.next().unwrap_or_default(), "\t"), "");
+    let mut shown = printable(parts.next().unwrap_or_default(), "\t");
+    let mut reset = "";
     for part in parts {
         if is_color(part) {
             shown.push('\x1b');

@@ -65,7 +65,8 @@ fn parse(rest: &mut &str, in_range: bool) -> Result<Template, String> {
 
 /// The offset of the first `}` outside of quotes.
 fn closing_brace(text: &str) -> Option<usize> {
-    let (mut quote, mut escaped) = (None, false);
+    let mut quote = None;
+    let mut escaped = false;
     text.bytes().position(|byte| {
         match byte {
             _ if escaped => escaped = false,

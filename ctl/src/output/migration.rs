@@ -45,7 +45,8 @@ pub(crate) fn is_in_postcopy(migration: &wire::Migration) -> bool {
 
 /// Formats migration parameters on one line.
 pub(crate) fn format_params(params: &wire::MigrationParams) -> String {
-    let (timeout, on_timeout) = (manifest_duration(params.timeout.ms()), params.on_timeout());
+    let timeout = manifest_duration(params.timeout.ms());
+    let on_timeout = params.on_timeout();
     let kind = if params.stall_timeout { " without progress" } else { "" };
     join_known([
         format!("mode {}", enum_name::of(params.mode())),

@@ -129,7 +129,8 @@ impl UploadProgress {
 
     /// Returns a callback for each chunk of one attempt to upload the file.
     pub(crate) fn counter(&self) -> impl FnMut(&Bytes) + Send + use<> {
-        let (bar, mut sent) = (self.0.as_ref().map(|line| line.0.clone()), 0);
+        let bar = self.0.as_ref().map(|line| line.0.clone());
+        let mut sent = 0;
         move |chunk| {
             sent += chunk.len() as u64;
             if let Some(bar) = &bar {

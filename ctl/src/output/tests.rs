@@ -40,7 +40,8 @@ impl Write for CapturedOutput {
 impl Printer {
     /// Creates a non-terminal printer that writes both stdout and stderr to one buffer.
     pub(crate) fn to(written: CapturedOutput) -> Printer {
-        let (out, err) = (Box::new(written.clone()), Box::new(written));
+        let out = Box::new(written.clone());
+        let err = Box::new(written);
         Printer { out, err, out_color: false, err_color: false, live: false, awaited: String::new() }
     }
 }

@@ -10,9 +10,11 @@ pub(crate) fn specs(
     before: Option<wire::WorkloadSpec>,
     after: Option<wire::WorkloadSpec>,
 ) -> anyhow::Result<String> {
-    let (before, after) = (text(before)?, text(after)?);
+    let before = text(before)?;
+    let after = text(after)?;
     let diff = TextDiff::from_lines(&before, &after);
-    let (from, to) = (format!("workload/{name} (current)"), format!("workload/{name} (new)"));
+    let from = format!("workload/{name} (current)");
+    let to = format!("workload/{name} (new)");
     Ok(diff.unified_diff().context_radius(3).header(&from, &to).to_string())
 }
 

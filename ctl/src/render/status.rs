@@ -235,7 +235,8 @@ fn text(view: &StatusView<'_>, has_leader: bool) -> String {
     }
     if !has_leader {
         let voters = || view.schedulers.iter().filter(|one| !one.learner);
-        let (heard, all) = (voters().filter(|one| one.member).count(), voters().count());
+        let heard = voters().filter(|one| one.member).count();
+        let all = voters().count();
         text.push_str(&format!(
             "\nno leader ({heard} of {all} schedulers reachable): the cluster is read-only\n"
         ));
@@ -247,7 +248,8 @@ fn text(view: &StatusView<'_>, has_leader: bool) -> String {
             "if only their addresses have changed, run `clusterctl scheduler add` with each new one\n",
         );
     }
-    let (nodes, tasks) = (view.nodes.unwrap_or_default(), view.tasks.unwrap_or_default());
+    let nodes = view.nodes.unwrap_or_default();
+    let tasks = view.tasks.unwrap_or_default();
     let agents: Vec<String> =
         view.agents.iter().map(|(version, count)| format!("{version} ({count})")).collect();
     text.push_str(&format!(

@@ -32,7 +32,8 @@ pub(crate) async fn save(mut chunks: Streaming<Chunk>, path: &Path, out: &Printe
 /// fails or the future is dropped.
 pub(crate) async fn to_file<T>(path: &Path, write: impl AsyncFnOnce(&mut File) -> Result<T>) -> Result<T> {
     let writing = || format!("failed to write {}", path.display());
-    let (dir, name) = (path.with_file_name("."), path.file_name().unwrap_or_default());
+    let dir = path.with_file_name(".");
+    let name = path.file_name().unwrap_or_default();
     let part = tempfile::Builder::new().prefix(name).suffix(".part").tempfile_in(dir);
     let (file, part) = part.with_context(writing)?.into_parts();
     let mut file = File::from_std(file);
@@ -52,7 +53,8 @@ mod tests {
     #[tokio::test]
     async fn only_a_complete_download_leaves_a_file() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, files) = (dir.path().join("a.ckpt"), || std::fs::read_dir(dir.path()).unwrap().count());
+        let path = dir.path().join("a.ckpt");
+        let files = || std::fs::read_dir(dir.path()).unwrap().count();
         assert!(to_file::<()>(&path, async |_| anyhow::bail!("connection lost")).await.is_err());
         let mut interrupted = Box::pin(to_file::<()>(&path, async |_| std::future::pending().await));
         assert!(futures::poll!(&mut interrupted).is_pending());

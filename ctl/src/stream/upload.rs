@@ -37,7 +37,8 @@ pub(crate) async fn send<T>(
     // A request stream can't return an error. It ends early, and the scheduler rejects the truncated upload.
     let read_error = Arc::new(OnceLock::new());
     let attempt = async |channel| {
-        let (read_error, mut count) = (Arc::clone(&read_error), progress.counter());
+        let read_error = Arc::clone(&read_error);
+        let mut count = progress.counter();
         let chunks = ReaderStream::with_capacity(tokio::fs::File::open(path).await?, UPLOAD_CHUNK_BYTES)
             .map_while(move |chunk| chunk.inspect(&mut count).map_err(|error| read_error.set(error)).ok());
         import(channel, Box::pin(chunks)).await

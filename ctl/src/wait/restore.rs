@@ -19,7 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn wait_until_restored(client: &Client, id: &str, out: &mut Printer) -> anyhow::Result<()> {
     let mut tasks = WatchCache::<Task>::open(client, Selection::any_of("name", [id])).await?;
     let mut waiting = Spinner::new(out);
-    let (started, mut first_failure) = (Instant::now(), None::<Instant>);
+    let started = Instant::now();
+    let mut first_failure = None::<Instant>;
     let node = loop {
         let task = tasks.objects.get(id).with_context(|| format!("task/{id} was deleted"))?;
         let Some(progress) = restore_progress(task) else { break &task.node };
@@ -82,7 +83,8 @@ mod tests {
     #[test]
     fn restore_that_keeps_failing_ends_the_wait() {
         let restoring = |phase| Task { restore: "before".into(), ..task(phase) };
-        let (short, long) = (Duration::ZERO, Duration::from_secs(3600));
+        let short = Duration::ZERO;
+        let long = Duration::from_secs(3600);
         for (task, time, ends) in [
             (restoring(TaskPhase::Failed), short, false),
             (restoring(TaskPhase::Failed), long, true),

@@ -115,7 +115,8 @@ fn redacts_env_values_and_reports_missing_parts() {
     let schedulers = Schedulers::new().with_dead_socket().with(leaky_script(requests.clone()));
     let dir = tempfile::tempdir().unwrap();
     let output = schedulers.clusterctl("debug bundle").current_dir(dir.path()).output().unwrap();
-    let (out, err) = (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap());
+    let out = String::from_utf8(output.stdout).unwrap();
+    let err = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(0), "{err}");
     let file = only_file(dir.path());
     let name = file.file_name().unwrap().to_str().unwrap();

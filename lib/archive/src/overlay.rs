@@ -105,7 +105,8 @@ fn visit_renamed(
     check_depth(parent)?;
     for name in merged.shown.names()?.iter().filter(|name| covered.binary_search(name).is_err()) {
         let Some(shown) = merged.shown.find(name) else { continue };
-        let (path, image) = (parent.join(name), merged.image.find(name));
+        let path = parent.join(name);
+        let image = merged.image.find(name);
         let found = FileEntry::open(CWD, &shown.top).map_err(with_path(&path))?;
         let replaces = !shown.directories.is_empty();
         visit(Difference { path: &path, entry: &found, image: image.as_ref(), replaces })?;

@@ -22,7 +22,8 @@ pub fn top_name(source: &str) -> &str {
 /// Packs a file or directory into a tar archive, under its [`top_name`]. If `source` is a symlink and
 /// `follow_link` is set, packs the link's target instead.
 pub fn pack(source: &str, follow_link: bool, archive: impl Write) -> io::Result<()> {
-    let (name, source) = (Path::new(top_name(source)), Path::new(source));
+    let name = Path::new(top_name(source));
+    let source = Path::new(source);
     let path =
         if follow_link { source.canonicalize().map_err(with_path(source))? } else { source.to_owned() };
     let top = FileEntry::open(CWD, &path).map_err(with_path(source))?;

@@ -114,7 +114,8 @@ impl Repository {
 
     /// Starts a backup.
     pub fn upload<'a>(&self, group: &'a BackupGroup) -> Result<Upload<'a>> {
-        let (file, tags) = (format!("{}.volumes", group.name.replace('/', "_")), group.tags().join(","));
+        let file = format!("{}.volumes", group.name.replace('/', "_"));
+        let tags = group.tags().join(",");
         let arguments = ["backup", "--stdin", "--stdin-filename", &file, "--host", HOST, "--tag", &tags];
         let mut restic = self.start(&arguments, Stdio::piped(), Stdio::null())?;
         let input = restic.child.stdin.take().ok_or_else(|| failed("start restic", "it has no stdin"))?;

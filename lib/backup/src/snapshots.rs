@@ -161,7 +161,8 @@ impl ResticSnapshot {
     /// Formats this restic snapshot's ID, time and volumes for display.
     pub fn describe(&self) -> String {
         let created = self.lineage().split('+').filter_map(|ms| ms.parse().ok()).max().map(rfc3339);
-        let (volumes, created) = (self.volumes().join(", "), created.unwrap_or_default());
+        let volumes = self.volumes().join(", ");
+        let created = created.unwrap_or_default();
         format!("{} of {}: {volumes} (created {created})", self.short_id, rfc3339(self.time_ms))
     }
 }

@@ -122,7 +122,8 @@ impl Client {
 
     /// Fetches all pages of a list.
     pub async fn list<T: Kind>(&self, selection: &Selection) -> Result<Vec<T>, CallError> {
-        let (mut all, mut token) = (Vec::new(), String::new());
+        let mut all = Vec::new();
+        let mut token = String::new();
         loop {
             let (items, next) =
                 self.call(|channel| T::list(channel, selection.clone(), token.clone())).await?;

@@ -72,7 +72,8 @@ fn children(dir: &OwnedFd) -> io::Result<Vec<CString>> {
     // Each subdirectory adds a link, and most cgroups have none.
     if fstat(dir)?.st_nlink > 2 {
         // `Dir` starts with a buffer that is too small for a long name, and wouldn't grow it.
-        let (listed, mut buffer) = (open_dir(dir, ".")?, Vec::with_capacity(2 * libc::PATH_MAX as usize));
+        let listed = open_dir(dir, ".")?;
+        let mut buffer = Vec::with_capacity(2 * libc::PATH_MAX as usize);
         let mut entries = RawDir::new(listed, buffer.spare_capacity_mut());
         while let Some(entry) = entries.next() {
             let entry = entry?;

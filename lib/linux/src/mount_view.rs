@@ -28,8 +28,9 @@ impl MountView {
         if !is_chrooted(pid) {
             return Ok(Self { dir, thread: None });
         }
-        let (namespace, (report, entered), (stop, stopped)) =
-            (File::open(dir.join("ns/mnt"))?, channel(), channel());
+        let namespace = File::open(dir.join("ns/mnt"))?;
+        let (report, entered) = channel();
+        let (stop, stopped) = channel();
         let thread = thread::Builder::new().name("mount-view".to_owned()).spawn(move || {
             let result =
                 unshare(CloneFlags::CLONE_FS).and_then(|()| setns(namespace, CloneFlags::CLONE_NEWNS));

@@ -48,7 +48,8 @@ impl MountEntry<'_> {
 
     fn parse(line: &str) -> Option<MountEntry<'_>> {
         let (left, right) = line.split_once(" - ")?;
-        let (mut left, mut right) = (left.split(' '), right.split(' '));
+        let mut left = left.split(' ');
+        let mut right = right.split(' ');
         Some(MountEntry {
             id: left.next()?.parse().ok()?,
             device: left.nth(1)?,

@@ -94,7 +94,8 @@ impl ArpRequest {
 
     /// Builds a broadcast ARP request for `address`, sent from the IP address `node`.
     pub(crate) fn build(node: Ipv4Addr, address: Ipv4Addr) -> Vec<u8> {
-        let (sender, target) = ((Mac::of(node), node), (Mac([0; 6]), address));
+        let sender = (Mac::of(node), node);
+        let target = (Mac([0; 6]), address);
         ArpMessage { operation: ArpOperation::Request, sender, target }.to_frame()
     }
 
@@ -144,7 +145,8 @@ mod tests {
 
     #[test]
     fn reply_is_addressed_to_requester() {
-        let (asker, address) = (Ipv4Addr::new(10, 88, 1, 2), Ipv4Addr::new(10, 88, 1, 3));
+        let asker = Ipv4Addr::new(10, 88, 1, 2);
+        let address = Ipv4Addr::new(10, 88, 1, 3);
         let asked = ArpRequest::build(asker, address);
         let request = ArpRequest::parse(&asked).unwrap();
         assert_eq!(request, ArpRequest { address, sender: (Mac::of(asker), asker) });

@@ -74,7 +74,8 @@ pub(crate) async fn uplinks(netlink: &Netlink) -> Result<Vec<(Ipv4Net, Link)>, L
 impl NodeNetwork {
     /// Replaces the routes to floating IPs. `wanted` maps each to the IP address of its task.
     pub async fn set_floating_routes(&self, wanted: &BTreeMap<Ipv4Addr, Ipv4Addr>) -> Result<(), LinkError> {
-        let (routes, listed) = (self.netlink.handle().route(), self.netlink.route_messages().await?);
+        let routes = self.netlink.handle().route();
+        let listed = self.netlink.route_messages().await?;
         let is_wanted = |route: &RouteMessage| {
             route.attributes.iter().any(|attribute| {
                 matches!(attribute, RouteAttribute::Destination(RouteAddress::Inet(to)) if wanted.contains_key(to))

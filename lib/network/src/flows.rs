@@ -90,7 +90,8 @@ impl NodeNetwork {
     /// Inbound connections that are still in the handshake are deleted from conntrack, so that the client's
     /// retry reaches the task's new node.
     pub fn flows(&self, task: Ipv4Addr, floating_ip: Option<Ipv4Addr>) -> Result<Vec<Flow>, FlowError> {
-        let (range, own) = (self.spec().overlay, self.spec().overlay.addr());
+        let range = self.spec().overlay;
+        let own = self.spec().overlay.addr();
         self.with_conntrack(|table| {
             let mut flows = Vec::new();
             for entry in table.list()? {
@@ -302,7 +303,9 @@ fn state(info: &[ProtoInfo]) -> Option<u8> {
 
 impl AddressPair {
     fn read(tuples: &[Tuple]) -> (AddressPair, Option<Transport>) {
-        let (mut addresses, mut ports, mut transport) = ([Ipv4Addr::UNSPECIFIED; 2], [0; 2], None);
+        let mut addresses = [Ipv4Addr::UNSPECIFIED; 2];
+        let mut ports = [0; 2];
+        let mut transport = None;
         for tuple in tuples {
             match tuple {
                 Tuple::Ip(found) => found.iter().for_each(|found| match found {

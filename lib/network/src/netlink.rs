@@ -322,7 +322,8 @@ fn decode_tunnel(info: LinkInfo) -> Option<VxlanSettings> {
 /// Returns a route's destination and output interface, or `None` for default routes and routes without an
 /// output interface.
 fn decode_route(message: &RouteMessage) -> Option<(Ipv4Net, u32)> {
-    let (mut to, mut link) = (None, None);
+    let mut to = None;
+    let mut link = None;
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Destination(RouteAddress::Inet(address)) => to = Some(*address),

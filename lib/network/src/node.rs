@@ -295,7 +295,8 @@ async fn ensure_capture_port(
     if netlink.find(port).await?.is_none() {
         netlink.create(port, LinkVeth::new(port, peer).build()).await?;
     }
-    let (port, peer) = (netlink.get(port).await?, netlink.get(peer).await?);
+    let port = netlink.get(port).await?;
+    let peer = netlink.get(peer).await?;
     bridge::attach(netlink, &peer, void).await?;
     bridge::attach(netlink, &port, bridge).await?;
     bridge::set_port(netlink, &port, role).await?;

@@ -184,7 +184,8 @@ mod tests {
         let of = |tasks: &[u8]| {
             backend_table(&Service { tasks: tasks.iter().map(|n| task(*n)).collect(), sticky: true })
         };
-        let (before, after) = (of(&[1, 2, 3, 4]), of(&[1, 2, 4]));
+        let before = of(&[1, 2, 3, 4]);
+        let after = of(&[1, 2, 4]);
         assert_eq!((before.len(), after.len()), (256, 256));
         let moved = before.iter().zip(&after).filter(|(before, after)| before != after);
         assert!(

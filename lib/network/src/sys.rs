@@ -235,8 +235,8 @@ mod tests {
         let work = || {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
             assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
-            let (sender, keeper) =
-                (PacketSocket::sender().unwrap(), PacketSocket::capture(LOOPBACK, None, 1 << 20).unwrap());
+            let sender = PacketSocket::sender().unwrap();
+            let keeper = PacketSocket::capture(LOOPBACK, None, 1 << 20).unwrap();
             (0..3).for_each(|number| sender.send(LOOPBACK, &frame(number)).unwrap());
             keeper.stop_receiving().unwrap();
             (3..6).for_each(|number| sender.send(LOOPBACK, &frame(number)).unwrap());

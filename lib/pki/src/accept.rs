@@ -73,7 +73,8 @@ impl Credentials {
         &self,
         listener: TcpListener,
     ) -> (ReceiverStream<AcceptedConnection>, mpsc::Receiver<AcceptedConnection>) {
-        let ((nodes, daemons), (others, from_others)) = (mpsc::channel(1), mpsc::channel(1));
+        let (nodes, daemons) = mpsc::channel(1);
+        let (others, from_others) = mpsc::channel(1);
         tokio::spawn(self.clone().accept_buffered(
             listener,
             AcceptQueues { schedulers: nodes.clone(), nodes, others },

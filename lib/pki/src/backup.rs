@@ -104,7 +104,8 @@ mod tests {
 
     #[test]
     fn only_an_intact_file_opens_and_only_with_its_key() {
-        let (key, cluster) = (ClusterKey::generate().unwrap(), ClusterId(7));
+        let key = ClusterKey::generate().unwrap();
+        let cluster = ClusterId(7);
         let summary = Summary {
             cluster,
             index: 1,
@@ -116,7 +117,8 @@ mod tests {
         };
         let file = key.seal_backup(summary.clone(), b"password".to_vec()).unwrap();
         assert!(!file.windows(8).any(|part| part == b"password"));
-        let (rotated, other) = (key.rotated().unwrap(), ClusterKey::generate().unwrap());
+        let rotated = key.rotated().unwrap();
+        let other = ClusterKey::generate().unwrap();
         let newer = rotated.seal_backup(summary.clone(), Vec::new()).unwrap();
         assert_eq!(key.open_backup(&mut newer.clone()), Err(BackupError::WrongKey(cluster)));
         assert_eq!(rotated.open_backup(&mut file.clone()), Ok((summary, &b"password"[..])));

@@ -100,7 +100,8 @@ impl Credentials {
         let malformed = |cause| ChannelError { address: address.into(), cause };
         // The connector handles TLS, so the endpoint sees plain HTTP/2.
         let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(malformed)?;
-        let (credentials, address) = (self.clone(), Arc::<str>::from(address));
+        let credentials = self.clone();
+        let address = Arc::<str>::from(address);
         let connector = tower::service_fn(move |_| {
             connect(credentials.clone(), address.clone(), expected.clone(), HTTP_2)
         });

@@ -47,7 +47,8 @@ impl Call {
         {
             return Err(Error::of_call(route, &status));
         }
-        let (code, decoder) = (response.status(), DynamicDecoder(route.call.output()));
+        let code = response.status();
+        let decoder = DynamicDecoder(route.call.output());
         let messages = Streaming::new_response(decoder, response.into_body(), code, None, Some(usize::MAX));
         Ok(messages.map_err(|status| Error::of_call(route, &status)).boxed())
     }

@@ -87,7 +87,8 @@ mod tests {
     #[tokio::test]
     async fn responses_share_a_file() {
         let read = async || super::read(env!("CARGO_MANIFEST_DIR").as_ref(), "Cargo.toml").await.unwrap();
-        let (first, second) = (read().await, read().await);
+        let first = read().await;
+        let second = read().await;
         assert_eq!(first.as_ptr(), second.as_ptr());
     }
 

@@ -53,7 +53,9 @@ impl Error {
     }
 
     fn new(http: StatusCode, status: &Status, rename: impl Fn(&str) -> String) -> Error {
-        let (mut message, mut details, mut fields) = (status.message().to_owned(), Vec::new(), Vec::new());
+        let mut message = status.message().to_owned();
+        let mut details = Vec::new();
+        let mut fields = Vec::new();
         if let Some(info) = status.get_details_error_info() {
             let kind = "type.googleapis.com/google.rpc.ErrorInfo";
             details.push(json!({ "@type": kind, "reason": info.reason, "domain": info.domain }));

@@ -45,7 +45,8 @@ pub(crate) async fn read(
     head: &Parts,
     body: Body,
 ) -> Result<(Frame, Requests), Error> {
-    let (query, content_type) = (head.uri.query().unwrap_or_default(), content_type(&head.headers)?);
+    let query = head.uri.query().unwrap_or_default();
+    let content_type = content_type(&head.headers)?;
     // A command without input may be given as JSON.
     let has_fields = route.call.is_server_streaming() && content_type == JSON;
     if matches!(route.input, Input::Upload(_)) && !has_fields {
@@ -98,7 +99,8 @@ async fn read_bytes(body: Body, version: Version) -> Result<Vec<u8>, Error> {
     if body.size_hint().lower() > BODY_BYTES_MAX as u64 {
         return Err(too_large());
     }
-    let (mut chunks, mut bytes) = (pin!(chunks(body, version)), Vec::new());
+    let mut chunks = pin!(chunks(body, version));
+    let mut bytes = Vec::new();
     while let Some(chunk) = chunks.try_next().await? {
         if bytes.len() + chunk.len() > BODY_BYTES_MAX {
             return Err(too_large());

@@ -186,7 +186,8 @@ async fn grpc_is_passed_through() {
 async fn errors_in_streams_are_never_lost() {
     let router = gateway(|first: wire::LogsRequest, _| async move {
         let lines = vec![wire::LogLine { text: "hi\n".into(), ..Default::default() }; 2];
-        let (logs, error) = (wire::LogsResponse { lines, read: None }, Reason::NotFound.status("gone"));
+        let logs = wire::LogsResponse { lines, read: None };
+        let error = Reason::NotFound.status("gone");
         Ok(match first.task.as_str() {
             "early" => replies([Err(error)]),
             "late" => replies([Ok(logs), Err(error)]),
@@ -222,8 +223,8 @@ async fn a_broken_upload_is_an_error_for_the_handler() {
 async fn connect(router: axum::Router, head: &str, until: &str) -> DuplexStream {
     let (mut client, server) = tokio::io::duplex(4096);
     tokio::spawn(async {
-        let (io, service) =
-            (hyper_util::rt::TokioIo::new(server), hyper_util::service::TowerToHyperService::new(router));
+        let io = hyper_util::rt::TokioIo::new(server);
+        let service = hyper_util::service::TowerToHyperService::new(router);
         hyper::server::conn::http1::Builder::new().serve_connection(io, service).with_upgrades().await
     });
     client.write_all(format!("{head}\r\n\r\n").as_bytes()).await.unwrap();
@@ -269,7 +270,8 @@ async fn converse(messages: &[(u8, &str)]) -> Vec<(u8, Vec<u8>)> {
     }
     let mut replies: Vec<(u8, Vec<u8>)> = Vec::new();
     while replies.last().is_none_or(|(opcode, _)| *opcode != 8) {
-        let (opcode, length) = (socket.read_u8().await.unwrap() & 0xf, socket.read_u8().await.unwrap());
+        let opcode = socket.read_u8().await.unwrap() & 0xf;
+        let length = socket.read_u8().await.unwrap();
         let length = if length == 126 { socket.read_u16().await.unwrap() } else { length.into() };
         let mut payload = vec![0; length.into()];
         socket.read_exact(&mut payload).await.unwrap();

@@ -34,7 +34,8 @@ pub(crate) async fn serve(mut call: Call, first: Frame) -> Result<Response, Erro
         let message = format!("this route needs a WebSocket over HTTP/1.1: {rejection}");
         Error::http(StatusCode::UPGRADE_REQUIRED, message).with_header(header::UPGRADE, "websocket")
     })?;
-    let (route, (sender, receiver)) = (call.route, mpsc::channel(1));
+    let route = call.route;
+    let (sender, receiver) = mpsc::channel(1);
     let rest = stream::try_unfold(receiver, |mut receiver| async {
         let next: Option<DynamicMessage> = receiver.recv().await.ok_or_else(broken_request)?;
         Ok(next.map(|message| (message, receiver)))

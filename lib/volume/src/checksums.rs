@@ -85,14 +85,16 @@ impl SentChecksums {
         let mut at = range.start;
         while at < range.end {
             let part = at / self.chunk_bytes;
-            let (part_start, part_end) = (part * self.chunk_bytes, (part + 1) * self.chunk_bytes);
+            let part_start = part * self.chunk_bytes;
+            let part_end = (part + 1) * self.chunk_bytes;
             let end = range.end.min(part_end);
             let continued = self.partial.filter(|(last_end, _)| *last_end == at).map(|(_, sum)| sum);
             let before = if at == part_start { Some(0) } else { continued };
             let here = data.map(|data| &data[to_usize(at - range.start)..to_usize(end - range.start)]);
             let sum = before.map(|sum| here.map_or(sum, |here| self.key.chain(sum, at, here)));
             self.sums[to_usize(part)] = sum.filter(|_| end == part_end).unwrap_or(UNKNOWN);
-            (self.partial, at) = (sum.map(|sum| (end, sum)), end);
+            self.partial = sum.map(|sum| (end, sum));
+            at = end;
         }
     }
 }
@@ -136,7 +138,8 @@ fn add(key: &ChecksumKey, sums: &mut [u64], part_bytes: u64, mut offset: u64, mu
         let (here, rest) = data.split_at(data.len().min(to_usize(left_bytes)));
         let sum = &mut sums[to_usize(offset / part_bytes)];
         *sum = key.chain(*sum, offset, here);
-        (offset, data) = (offset + here.len() as u64, rest);
+        offset = offset + here.len() as u64;
+        data = rest;
     }
 }
 
@@ -159,7 +162,8 @@ mod tests {
 
     #[test]
     fn finds_differing_chunks() {
-        let (ones, zeroes) = (&[1; 4096][..], &[0; 4096][..]);
+        let ones = &[1; 4096][..];
+        let zeroes = &[0; 4096][..];
         let path = Path::new("image");
         let base = [(4096, ones), (MIB, ones), (3 * MIB, ones)];
         for (content, expected) in [
@@ -180,7 +184,8 @@ mod tests {
 
     #[test]
     fn sender_knows_checksums_of_fully_sent_chunks() {
-        let (size_bytes, ones) = (4 << 30, &[1; 16384][..]);
+        let size_bytes = 4 << 30;
+        let ones = &[1; 16384][..];
         let mut sent = SentChecksums::default();
         for record in [
             StreamRecord::Start { round: 0, size_bytes },

@@ -39,7 +39,8 @@ pub(crate) struct ImageReader<'a> {
 
 impl<'a> ImageReader<'a> {
     pub(crate) fn new(image: &'a File, path: &'a Path, size_bytes: u64) -> Self {
-        let (extents, ahead) = (Extents::new(image, size_bytes), VecDeque::new());
+        let extents = Extents::new(image, size_bytes);
+        let ahead = VecDeque::new();
         Self { image, path, extents, ahead, offset: 0, cached: 0, buffer: vec![0; to_usize(DATA_BYTES_MAX)] }
     }
 

@@ -86,8 +86,8 @@ impl Provisioning {
         // Check the free space first, because a failed fallocate keeps what it has allocated.
         let disk = fstatvfs(&file).map_err(failed("query the free disk space for", image))?;
         let taken = rustix::fs::fstat(&file).map_err(failed("stat", image))?.st_blocks.unsigned_abs() * 512;
-        let (needed, free) =
-            (size_bytes.saturating_sub(taken), (disk.f_bavail * disk.f_frsize).saturating_sub(reserve_bytes));
+        let needed = size_bytes.saturating_sub(taken);
+        let free = (disk.f_bavail * disk.f_frsize).saturating_sub(reserve_bytes);
         if needed > free {
             let mib = (needed - free).div_ceil(1 << 20);
             let text = format!(

@@ -254,7 +254,8 @@ impl BlockSender {
     pub fn pending(&mut self) -> Result<u64, SendError> {
         sync(&self.dir)?;
         let size_bytes = self.collect(Activity::Live)?;
-        let (mut extents, mut bytes) = (Extents::new(&self.image, size_bytes), 0);
+        let mut extents = Extents::new(&self.image, size_bytes);
+        let mut bytes = 0;
         while let Some(extent) = extents.next(&self.dirty).map_err(failed("find holes in", &self.path))? {
             bytes += extent.data_bytes();
         }
@@ -319,8 +320,8 @@ impl BlockSender {
         let size_bytes = self.collect(activity)?;
         self.poisoned = true;
         drop_page_cache(&self.image, &self.path, None)?;
-        let (mut out, start) =
-            (RecordWriter::new(out), StreamRecord::Start { round: self.rounds, size_bytes });
+        let mut out = RecordWriter::new(out);
+        let start = StreamRecord::Start { round: self.rounds, size_bytes };
         self.sent.update(start);
         out.write(start).map_err(SendError::Send)?;
         self.send_extents(size_bytes, &mut out, should_continue)?;

@@ -297,7 +297,8 @@ mod tests {
             StreamRecord::Start { round: 4, size_bytes: 1 << 30 },
             StreamRecord::Hole { offset: 4096, bytes: 4096 },
         ];
-        let (one, other) = (encode_records(&RECORDS), encode_records(&[&other[..], &RECORDS[2..]].concat()));
+        let one = encode_records(&RECORDS);
+        let other = encode_records(&[&other[..], &RECORDS[2..]].concat());
         assert!(one[2] == other[2] && one[3] == other[3] && one[4] != other[4]);
     }
 

@@ -145,7 +145,8 @@ impl BlockReceiver {
         let StreamRecord::Start { round, size_bytes } = record else {
             return invalid_stream("missing start record");
         };
-        let (expected, max_bytes) = (self.rounds, self.max_bytes);
+        let expected = self.rounds;
+        let max_bytes = self.max_bytes;
         if round != expected {
             return Err(ApplyError::Round { found: round, expected });
         }

@@ -176,7 +176,8 @@ impl Drop for Instance {
 fn parse(line: &str) -> Option<BlockRequest> {
     let (head, tail) = line.split_once(" () ")?;
     let (first, rest) = tail.split_once(" + ")?;
-    let (first, count): (u64, u32) = (first.parse().ok()?, rest.split(' ').next()?.parse().ok()?);
+    let first: u64 = first.parse().ok()?;
+    let count: u32 = rest.split(' ').next()?.parse().ok()?;
     let end =
         first.checked_add(count.into()).filter(|end| *end > first && *end <= u64::MAX / SECTOR_BYTES)?;
     Some(BlockRequest { sectors: first..end, is_discard: head.rsplit(' ').next()?.contains('D') })

@@ -119,7 +119,8 @@ impl WriteTracker {
         let mut state = State { trace, counters, blocks, baseline, tracked };
         state.reset_baseline()?;
         let state = Arc::new(Mutex::new(state));
-        let (thread, shared) = (thread::Builder::new().name("volume-tracker".to_owned()), state.clone());
+        let thread = thread::Builder::new().name("volume-tracker".to_owned());
+        let shared = state.clone();
         thread.spawn(move || keep_draining(&shared)).map_err(TrackError::Thread)?;
         Ok(Self(state))
     }
@@ -128,7 +129,8 @@ impl WriteTracker {
     /// no write was missed.
     pub(crate) fn take(&self, activity: Activity) -> Result<TrackedChanges, TrackError> {
         let mut state = lock(&self.0);
-        let (sample, baseline) = (state.audit(activity)?, state.baseline);
+        let sample = state.audit(activity)?;
+        let baseline = state.baseline;
         let gap = sample.gap(activity);
         if gap.is_some() {
             state.reset_baseline()?;
@@ -204,7 +206,8 @@ impl State {
             }
             sample = self.sample()?;
         }
-        (self.baseline, self.tracked) = (self.baseline + sample.before, Sectors::default());
+        self.baseline = self.baseline + sample.before;
+        self.tracked = Sectors::default();
         Ok(())
     }
 }

@@ -51,7 +51,8 @@ impl ConnectionScaler {
             return false;
         }
         let rate = rate(self.bytes, self.took);
-        (self.bytes, self.took) = (0, Duration::ZERO);
+        self.bytes = 0;
+        self.took = Duration::ZERO;
         let worth =
             self.previous_rate.is_none_or(|before| rate >= before.saturating_mul(MIN_SPEEDUP_PERCENT) / 100);
         if !worth {

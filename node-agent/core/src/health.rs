@@ -57,7 +57,8 @@ impl ContainerProbes {
             Health::Off => None,
             Health::Probe(probe) => Some(probe.clone()),
         });
-        let (live, post_start) = (container.liveness_probe.clone(), container.lifecycle.post_start.clone());
+        let live = container.liveness_probe.clone();
+        let post_start = container.lifecycle.post_start.clone();
         match container.readiness_probe.clone() {
             None => ContainerProbes { ready: own.unwrap_or(image), live, readiness_only: false, post_start },
             ready @ Some(_) => {

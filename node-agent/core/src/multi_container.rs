@@ -90,7 +90,8 @@ pub fn sidecars_survive(template: &Template, exit: &Exit, failed_probe: bool) ->
 
 /// Decides whether an exited sidecar is complete or restarts. Returns `None` if its exit terminates the task.
 pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<ExitedContainer> {
-    let (policy, exit) = (&template.restart, exited.cause.exit);
+    let policy = &template.restart;
+    let exit = exited.cause.exit;
     if !should_restart(policy, &exit, exited.failed_probe) {
         return exit.success().then_some(ExitedContainer { exit, restart: None });
     }
@@ -161,7 +162,8 @@ mod tests {
             (json!({"mode": "onFailure", "retries": 3}), ["is done", "ends the task"], [false, false]),
             (json!({"mode": "never"}), ["is done", "ends the task"], [false, false]),
         ] {
-            let (template, exits) = (template(&restart), [0, 1].map(|code| exited("worker", code)));
+            let template = template(&restart);
+            let exits = [0, 1].map(|code| exited("worker", code));
             let outcome = |exited| match after_exit(&template, exited) {
                 Some(ExitedContainer { restart: Some(_), .. }) => "restarts",
                 Some(ExitedContainer { restart: None, .. }) => "is done",
@@ -200,10 +202,8 @@ mod tests {
     #[test]
     fn task_has_health_of_worst_container() {
         let of = |all: [HealthStatus; 2]| combined_health(["a", "b"].map(String::from).into_iter().zip(all));
-        let (unready, unhealthy) = (
-            |why: &str| HealthStatus::Unready { reason: why.into() },
-            |why: &str| HealthStatus::Unhealthy { reason: why.into() },
-        );
+        let unready = |why: &str| HealthStatus::Unready { reason: why.into() };
+        let unhealthy = |why: &str| HealthStatus::Unhealthy { reason: why.into() };
         assert_eq!(of([HealthStatus::Ready, HealthStatus::Ready]), HealthStatus::Ready);
         assert_eq!(of([HealthStatus::Ready, unready("slow")]), unready("container b: slow"));
         assert_eq!(of([unready("slow"), unhealthy("dead")]), unhealthy("container b: dead"));

@@ -54,7 +54,8 @@ pub struct NoCommonVersion {
 pub fn negotiate(one: TransferPeer<'_>, other: TransferPeer<'_>) -> Result<u32, NoCommonVersion> {
     let (older, newer) =
         if one.supported.newest < other.supported.newest { (one, other) } else { (other, one) };
-    let (newest, needed) = (older.supported.newest, newer.supported.oldest);
+    let newest = older.supported.newest;
+    let needed = newer.supported.oldest;
     match newest >= needed {
         true => Ok(newest),
         false => Err(NoCommonVersion { behind: older.node.clone(), newest, needed }),

@@ -60,7 +60,9 @@ async fn run_session(
     let mut samples =
         tokio::time::interval_at(tokio::time::Instant::now() + period * (number % 100) / 100, period);
     samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut assignment, mut reported, mut sequence) = (Assignment::default(), Reported::default(), 0);
+    let mut assignment = Assignment::default();
+    let mut reported = Reported::default();
+    let mut sequence = 0;
     // A hollow node routes no traffic, so no stopping task needs to wait for it.
     send(ToScheduler::CatalogApplied(wire::CatalogApplied { index: u64::MAX, wants_confirmation: false }))
         .await?;
@@ -93,7 +95,8 @@ async fn run_session(
 fn usage(assignment: &Assignment) -> wire::UsageReport {
     let used = |task: &dray_model::TaskId| {
         let permille = u64::from(task.slot) * 37 % 1000;
-        let (working_set_bytes, unreclaimable_bytes) = (permille << 20, permille << 20);
+        let working_set_bytes = permille << 20;
+        let unreclaimable_bytes = permille << 20;
         (
             task.to_string(),
             v1::TaskUsage {

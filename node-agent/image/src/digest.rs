@@ -38,7 +38,9 @@ impl Digest {
 
     /// Reads `from` to the end and returns the digest and size of its content.
     pub fn of_reader(from: &mut impl Read) -> io::Result<(Self, u64)> {
-        let (mut hasher, mut buffer, mut bytes) = (Hasher::default(), vec![0; READ_BUFFER_BYTES], 0);
+        let mut hasher = Hasher::default();
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
+        let mut bytes = 0;
         loop {
             match from.read(&mut buffer)? {
                 0 => return Ok((hasher.finish(), bytes)),

@@ -44,7 +44,8 @@ impl<'a> ImageFiles<'a> {
     /// symlink loop is returned unchanged.
     pub fn resolve(&self, path: &Path, covered: &[PathBuf]) -> PathBuf {
         let mut left: Vec<OsString> = path.iter().rev().map(OsStr::to_owned).collect();
-        let (mut reached, mut links) = (PathBuf::from("/"), 0);
+        let mut reached = PathBuf::from("/");
+        let mut links = 0;
         while let Some(name) = left.pop() {
             match name.to_str() {
                 Some(".") => continue,

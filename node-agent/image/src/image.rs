@@ -175,7 +175,8 @@ fn pair_layers(
         return Err(ImageError::TooManyLayers { digest: digest.clone() });
     }
     if layers.len() != diff_ids.len() {
-        let (layers, diff_ids) = (layers.len(), diff_ids.len());
+        let layers = layers.len();
+        let diff_ids = diff_ids.len();
         return Err(ImageError::LayerCount { digest: digest.clone(), layers, diff_ids });
     }
     let pair = |(layer, diff_id): (_, &String)| {

@@ -95,7 +95,8 @@ impl ImageIngest {
     /// Verifies a blob's digest and size, and adds it to the container image store.
     pub fn add_blob(&self, blob: &Blob, chunks: impl Iterator<Item: AsRef<[u8]>>) -> Result<(), IngestError> {
         let mut file = NamedTempFile::new_in(self.store.tmp_dir())?;
-        let (mut hasher, mut size) = (Hasher::default(), 0);
+        let mut hasher = Hasher::default();
+        let mut size = 0;
         for chunk in chunks {
             hasher.update(chunk.as_ref());
             size += chunk.as_ref().len() as u64;

@@ -28,7 +28,8 @@ impl DiskReserve {
         if self.free_bytes()? >= self.bytes {
             return Ok(());
         }
-        let (dir, mib) = (self.dir.display(), self.bytes >> 20);
+        let dir = self.dir.display();
+        let mib = self.bytes >> 20;
         let text = format!(
             "insufficient disk space for {dir}: less than the reserve of {mib} MiB is free (`limits.disk_reserve`)"
         );

@@ -270,7 +270,8 @@ mod tests {
     #[test]
     fn retagged_image_stays_until_removed() {
         let (_dir, store) = store();
-        let (old, new) = (Digest::of(b"old"), Digest::of(b"new"));
+        let old = Digest::of(b"old");
+        let new = Digest::of(b"new");
         let name = reference("a:1");
         let list = || store.list().expect("list").into_keys().collect::<Vec<_>>();
         let import = |digest: &Digest| store.tag_images(&[(name.clone(), digest.clone())]).expect("name");

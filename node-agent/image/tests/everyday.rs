@@ -74,7 +74,8 @@ fn implied_directories_inherit_lower_layer_metadata() {
         |mode| dir(dir(Tar::new(), "tmp", mode), "late", 0o700).raw("home/app", home.clone(), b"").finish();
     let files = ["tmp/seed", "home/app/new/file", "late/file", "gone/file"];
     let files = dir(files.iter().fold(Tar::new(), |tar, path| tar.file(path, b"")), "late", 0o750).finish();
-    let (empty, removal) = (Tar::new().finish(), Tar::new().file(".wh.gone", b"").finish());
+    let empty = Tar::new().finish();
+    let removal = Tar::new().file(".wh.gone", b"").finish();
     let test = TestStore::new();
     for (name, mode) in [("open:1", 0o1777), ("closed:1", 0o711)] {
         let layers = stack(

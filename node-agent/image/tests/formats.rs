@@ -45,7 +45,8 @@ fn imports_all_formats_and_compressions() {
 
 #[test]
 fn import_skips_unreferenced_blobs() {
-    let (test, mut tar) = (TestStore::new(), Tar::new().file("blobs/sha256/other", b"not ours"));
+    let test = TestStore::new();
+    let mut tar = Tar::new().file("blobs/sha256/other", b"not ours");
     for (path, content) in small_image().oci_files() {
         tar = tar.file(&path, &content);
     }

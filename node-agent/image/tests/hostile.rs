@@ -253,7 +253,8 @@ fn manifest_paths_cannot_escape_archive() {
 
 #[test]
 fn forged_diff_id_cannot_access_other_layer() {
-    let (test, private) = (TestStore::new(), Tar::new().file("key", b"private").finish());
+    let test = TestStore::new();
+    let private = Tar::new().file("key", b"private").finish();
     let unpacked =
         test.unpack(&test.import(&TestImage::plain("owner:1", vec![private.clone()]).oci_archive()));
     let mut thief = TestImage::plain("thief:1", vec![Tar::new().finish()]);
@@ -280,8 +281,10 @@ fn size_limit_applies_to_all_layers_combined() {
 
 #[test]
 fn writes_respect_disk_reserve() {
-    let (test, archive) = (TestStore::new(), small_image().oci_archive());
-    let (image, full) = (test.import(&archive), test.store.clone().with_reserve(u64::MAX));
+    let test = TestStore::new();
+    let archive = small_image().oci_archive();
+    let image = test.import(&archive);
+    let full = test.store.clone().with_reserve(u64::MAX);
     let arrived = full.start_ingest().expect("begin").add_blob(&image.layers[0].blob, std::iter::once(b"x"));
     for result in [
         format!("{:?}", full.import(&archive[..], &ImportOptions::default())),

@@ -80,7 +80,8 @@ fn program(types: &BtfTypes) -> Option<[u64; 22]> {
     use bpf::code::{ADD, CALL, EXIT, IF_EQUAL, LOAD, LOAD_SHORT, MOVE, SET, STORE};
     const STACK: u8 = 10;
     const TASK_REGISTERS: i32 = 175;
-    let (task, set) = (|member| types.offset("task_struct", member), types.offset("sigpending", "signal")?);
+    let task = |member| types.offset("task_struct", member);
+    let set = types.offset("sigpending", "signal")?;
     Some([
         insn(MOVE, 6, 1, 0, 0),
         insn(LOAD, 7, 6, 8, 0),

@@ -115,7 +115,8 @@ fn images_bytes(images: &Path) -> u64 {
 /// Restores the container with a pager, and returns the pager while it is still filling memory.
 fn restore(container: &mut Container, store: SealedStore) -> Result<(RestoredContainer, Pager), String> {
     let freezer = container.freezer();
-    let (mut store, mut pager) = (Some(store), None);
+    let mut store = Some(store);
+    let mut pager = None;
     let restored = container.restore(&mut |notification| {
         if notification.event == CriuEvent::PostRestore {
             let begun = Instant::now();

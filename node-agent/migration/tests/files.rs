@@ -160,7 +160,8 @@ fn handles_maximum_size_sparse_files() {
 fn rejects_tree_over_path_size_limit() {
     let tree = TempDir::new().unwrap();
     let mounted = Mounted::at(tree.path().join("mounted"));
-    let (long, all) = ("x".repeat(255), Mode::from_bits_truncate(0o700));
+    let long = "x".repeat(255);
+    let all = Mode::from_bits_truncate(0o700);
     let mut directory: OwnedFd = File::open(&mounted.0).unwrap().into();
     for _ in 0..15 {
         mkdirat(&directory, &long, all).unwrap();

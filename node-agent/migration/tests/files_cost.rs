@@ -27,7 +27,8 @@ struct Pair {
 impl Pair {
     fn of(tree: &Path) -> Self {
         let copy = TempDir::new_in(tree.parent().unwrap()).unwrap();
-        let (source, target) = (TreeSender::open(tree).unwrap(), TreeReceiver::open(copy.path()).unwrap());
+        let source = TreeSender::open(tree).unwrap();
+        let target = TreeReceiver::open(copy.path()).unwrap();
         Self { source, target, copy }
     }
 

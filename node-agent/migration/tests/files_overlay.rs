@@ -65,8 +65,12 @@ impl Overlay {
             .iter()
             .for_each(|name| fs::create_dir_all(at(name)).unwrap());
         fs::write(at("lower/data/lower"), vec![1; 50_000]).unwrap();
-        let (lower, upper, work) = (at("lower"), at("upper"), at("work"));
-        let (lower, upper, work) = (lower.display(), upper.display(), work.display());
+        let lower = at("lower");
+        let upper = at("upper");
+        let work = at("work");
+        let lower = lower.display();
+        let upper = upper.display();
+        let work = work.display();
         let options = format!("lowerdir={lower}:/usr,upperdir={upper},workdir={work}");
         let none = MsFlags::empty();
         mount(Some("overlay"), &at("merged"), Some("overlay"), none, Some(options.as_str())).unwrap();
@@ -92,9 +96,10 @@ fn arrives(known: bool) -> bool {
     let mut program = TestProcess::start_under(&["chroot", merged.to_str().unwrap()], "map");
     let tasks = if known { vec![program.pid()] } else { Vec::new() };
     thread::sleep(SETTLE_TIME);
-    let (copy, upper) = (TempDir::new_in("/var/tmp").unwrap(), overlay.at("upper"));
-    let (mut source, mut target) =
-        (TreeSender::open(&upper).unwrap(), TreeReceiver::open(copy.path()).unwrap());
+    let copy = TempDir::new_in("/var/tmp").unwrap();
+    let upper = overlay.at("upper");
+    let mut source = TreeSender::open(&upper).unwrap();
+    let mut target = TreeReceiver::open(copy.path()).unwrap();
     for state in [TreeState::Live, TreeState::Frozen] {
         let mut stream = Vec::new();
         source.send(&mut stream, state, &tasks).unwrap();

@@ -163,7 +163,8 @@ fn huge_deleted_file_is_a_blocker_unless_it_is_in_memory() {
 fn unsupported_processes_are_blockers() {
     assert_blocked("uts-namespace", "its own uts namespace", &nothing);
     let container = Container::start(1);
-    let (init, freezer) = (container.init, container.freezer());
+    let init = container.init;
+    let freezer = container.freezer();
     let inspected = inject::inject_syscalls(init, |_| {
         let report = inspect(init, &freezer, &[workload::DATA.into()]);
         Ok::<_, InjectError>(report.unwrap().blockers)

@@ -84,7 +84,8 @@ impl RegistryClient {
             let unusable = |_| RegistryError::Settings("invalid proxy URL: expected http://HOST:PORT".into());
             http = http.proxy(Proxy::all(&settings.proxy).map_err(unusable)?);
         }
-        let (scope, auth) = (String::new(), Mutex::new(RequestAuth::Anonymous));
+        let scope = String::new();
+        let auth = Mutex::new(RequestAuth::Anonymous);
         let http = RedirectingClient { inner: http.build()?, default_port_only: settings.default_port_only };
         Ok(RegistryClient { settings, http, base, scope, auth, notify })
     }

@@ -67,7 +67,8 @@ impl TrustedKeys {
         let payload =
             BASE64_STANDARD.decode(envelope["payload"].as_str().unwrap_or_default()).unwrap_or_default();
         let head = format!("DSSEv1 {} {STATEMENT_TYPE} {} ", STATEMENT_TYPE.len(), payload.len());
-        let (message, statement) = ([head.as_bytes(), &payload].concat(), json(&payload));
+        let message = [head.as_bytes(), &payload].concat();
+        let statement = json(&payload);
         let mut signatures = items(&envelope["signatures"]).filter_map(|signature| signature["sig"].as_str());
         signatures.any(|signature| self.verify_signature(&message, signature))
             && statement["predicateType"] == SIGNING_PREDICATE
@@ -155,7 +156,8 @@ mod tests {
 
     #[test]
     fn signature_is_bound_to_key_and_image() {
-        let (image, other_image) = (IMAGE.parse().unwrap(), Digest::of(b"other"));
+        let image = IMAGE.parse().unwrap();
+        let other_image = Digest::of(b"other");
         let both = [OTHER_KEY, KEY].concat();
         for (pem, image, approved) in [
             (KEY, &image, true),

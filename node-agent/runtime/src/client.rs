@@ -213,7 +213,8 @@ impl Runtime {
     }
 
     fn launch(&self, bundle: &Bundle) -> Result<Container, CreateError> {
-        let (dir, run_dir) = (self.instance_dir(&bundle.instance), self.instance_run_dir(&bundle.instance));
+        let dir = self.instance_dir(&bundle.instance);
+        let run_dir = self.instance_run_dir(&bundle.instance);
         if dir.join(SPEC_FILE).exists() {
             return Err(CreateError::Exists { instance: bundle.instance.clone() });
         }

@@ -15,7 +15,8 @@ use crate::security::{SeccompFilter, allows_rseq};
 /// Returns the security context that the container would get if it were started on this node.
 pub fn security_context(bundle: &Bundle) -> Result<RestoreSecurityContext, Refusal> {
     let spec = &bundle.spec;
-    let (process, linux) = (spec.process().clone().unwrap_or_default(), spec.linux().as_ref());
+    let process = spec.process().clone().unwrap_or_default();
+    let linux = spec.linux().as_ref();
     let bounding = capability_set(process.capabilities().as_ref().and_then(|sets| sets.bounding().as_ref()));
     let filter = bundle.seccomp().map(SeccompFilter::compile).transpose().map_err(refused)?;
     let open_files =

@@ -150,7 +150,8 @@ impl ResolvedCommand {
         let Identity { uid, gid, groups, .. } = &self.identity;
         rustix::thread::set_keep_capabilities(true)?;
         setgroups(&groups.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
-        let (uid, gid) = (Uid::from_raw(*uid), Gid::from_raw(*gid));
+        let uid = Uid::from_raw(*uid);
+        let gid = Gid::from_raw(*gid);
         setresgid(gid, gid, gid)?;
         setresuid(uid, uid, uid)?;
         // Changing credentials clears the parent-death signal.

@@ -99,7 +99,9 @@ fn read_process(process: &Process) -> Option<(i32, ProcessInfo)> {
 fn to_container_id(map: &str, id: u32) -> Option<u32> {
     map.lines().find_map(|line| {
         let mut numbers = line.split_whitespace().flat_map(str::parse::<u32>);
-        let (inside, outside, count) = (numbers.next()?, numbers.next()?, numbers.next()?);
+        let inside = numbers.next()?;
+        let outside = numbers.next()?;
+        let count = numbers.next()?;
         Some(inside + id.checked_sub(outside).filter(|offset| *offset < count)?)
     })
 }

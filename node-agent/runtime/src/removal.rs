@@ -41,7 +41,8 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
 fn remove_contents(top: Level) -> Result<(), Errno> {
     let mut level = top;
     // Ancestors of the current directory. Only the nearest ones stay open.
-    let (mut open, mut closed) = (VecDeque::new(), Vec::new());
+    let mut open = VecDeque::new();
+    let mut closed = Vec::new();
     loop {
         if let Some(below) = level.clear()? {
             open.push_back(mem::replace(&mut level, below));

@@ -72,7 +72,8 @@ pub struct SpecOverrides {
 impl SpecOverrides {
     /// Adds what systemd needs as PID 1 if it can't mount anything (<https://systemd.io/CONTAINER_INTERFACE>).
     pub fn add_systemd(&mut self) {
-        (self.delegate_cgroup, self.block_pidfds) = (true, true);
+        self.delegate_cgroup = true;
+        self.block_pidfds = true;
         self.env.insert(0, "container=dray".to_owned());
         for (path, mode) in [("/run", "mode=755"), ("/run/lock", "mode=1777"), ("/tmp", "mode=1777")] {
             if self.mounts.iter().all(|mount| mount.destination() != Path::new(path)) {

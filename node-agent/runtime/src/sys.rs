@@ -94,7 +94,9 @@ pub(crate) fn mount_setattr(mount: BorrowedFd<'_>, attr: MountAttr, depth: Mount
         MountDepth::One => libc::AT_EMPTY_PATH,
         MountDepth::Tree => libc::AT_EMPTY_PATH | libc::AT_RECURSIVE,
     };
-    let (fd, path, size) = (mount.as_raw_fd(), c"".as_ptr(), size_of::<MountAttr>());
+    let fd = mount.as_raw_fd();
+    let path = c"".as_ptr();
+    let size = size_of::<MountAttr>();
     // SAFETY: the path is a static C string, `attr` a live mount_attr of the size we name.
     let rc = unsafe { libc::syscall(libc::SYS_mount_setattr, fd, path, flags, &raw const attr, size) };
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }

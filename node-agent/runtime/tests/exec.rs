@@ -20,7 +20,8 @@ fn run(node: &Node, container: &Container, request: &ExecRequest, input: &str) -
     let mut exec = container.exec(&node.runtime, request).expect("exec");
     let Some(ExecStdio::Pipes { stdin, stdout, stderr }) = exec.take_stdio() else { panic!("no pipes") };
     File::from(stdin).write_all(input.as_bytes()).expect("write");
-    let (mut out, mut err) = (String::new(), String::new());
+    let mut out = String::new();
+    let mut err = String::new();
     File::from(stdout).read_to_string(&mut out).expect("read");
     File::from(stderr).read_to_string(&mut err).expect("read");
     (exec.wait().expect("wait"), out, err)

@@ -187,7 +187,8 @@ fn start_logging_script(node: &Node, script: &str) -> (Bundle, Container) {
 
 #[test]
 fn container_migrates_and_returns() {
-    let (a, b) = (Node::new(), Node::new());
+    let a = Node::new();
+    let b = Node::new();
     let (first, container) = start_counter(&a);
     let checkpoint = dump_container(&container, &first);
     let counted = a.log(&first).len();
@@ -223,7 +224,8 @@ fn container_migrates_and_returns() {
 
 #[test]
 fn memory_is_restored_from_page_store() {
-    let (a, b) = (Node::new(), Node::new());
+    let a = Node::new();
+    let b = Node::new();
     let (mut first, mut container) = start_counter(&a);
     for (node, name) in [(&b, "count-0@2"), (&a, "count-0@3"), (&b, "count-0@4")] {
         let checkpoint = dump_with_store(&container, &first);
@@ -237,7 +239,8 @@ fn memory_is_restored_from_page_store() {
         }
         eventually("all pages are loaded", || !restored.status().expect("status").loading_pages);
         eventually("the container resumes", || node.log(&second).len() > 3);
-        (first, container) = (second, restored);
+        first = second;
+        container = restored;
     }
     container.kill_all().expect("kill");
     assert_eq!(wait_exit(&container).error, None);
@@ -247,7 +250,8 @@ fn memory_is_restored_from_page_store() {
 fn migration_preserves_seccomp_filters() {
     const UNSHARE_LOOP: &str =
         "exec 2>&1; while :; do grep ^Seccomp /proc/self/status; unshare -m true; sleep 0.02; done";
-    let (a, b) = (Node::new(), Node::new());
+    let a = Node::new();
+    let b = Node::new();
     for node in [&a, &b] {
         symlink("busybox", node.image().join("bin/unshare")).expect("link");
     }
@@ -271,7 +275,8 @@ const PARTIAL_LINES: &str = "i=0; while :; do i=$((i+1)); echo -n 'line '; sleep
 
 #[test]
 fn log_continues_mid_line() {
-    let (a, b) = (Node::new(), Node::new());
+    let a = Node::new();
+    let b = Node::new();
     let (mut first, mut container) = start_logging_script(&a, PARTIAL_LINES);
     assert!(container.flush_output().is_err(), "flushing must be rejected while the container runs");
     for (node, name) in [(&b, "count-0@2"), (&a, "count-0@3")] {
@@ -289,7 +294,8 @@ fn log_continues_mid_line() {
         for (line, number) in node.log(&second).iter().zip(1..) {
             assert_eq!(*line, format!("line {number}"));
         }
-        (first, container) = (second, restored);
+        first = second;
+        container = restored;
     }
 }
 
@@ -298,7 +304,8 @@ const LARGE: &str = r#"busybox awk 'BEGIN { s = "x"; while (++i < 28) s = s s; w
 
 #[test]
 fn pager_crash_kills_container_with_reason() {
-    let (a, b) = (Node::new(), Node::new());
+    let a = Node::new();
+    let b = Node::new();
     let (first, container) = start_logging_script(&a, LARGE);
     let checkpoint = dump_with_store(&container, &first);
     let second = b.script("count-0@2", LARGE);
@@ -315,7 +322,8 @@ fn pager_crash_kills_container_with_reason() {
 
 #[test]
 fn pager_crash_at_hook_aborts_restore() {
-    let (a, b) = (Node::new(), Node::new());
+    let a = Node::new();
+    let b = Node::new();
     let (first, container) = start_logging_script(&a, LARGE);
     let checkpoint = dump_with_store(&container, &first);
     let second = b.script("count-0@2", LARGE);
@@ -339,7 +347,8 @@ fn kill_pager_of(shim: i32) {
 
 #[test]
 fn rejects_memory_of_unknown_process() {
-    let (a, b) = (Node::new(), Node::new());
+    let a = Node::new();
+    let b = Node::new();
     let (first, container) = start_counter(&a);
     let checkpoint = dump_with_store(&container, &first);
     let mut wrong = PageStore::create(&std::env::temp_dir(), 1 << 20).expect("a store");
@@ -361,7 +370,8 @@ fn rejects_memory_of_unknown_process() {
 
 #[test]
 fn restored_container_dies_with_shim() {
-    let (a, b) = (Node::new(), Node::new());
+    let a = Node::new();
+    let b = Node::new();
     let (first, container) = start_counter(&a);
     let checkpoint = dump_container(&container, &first);
     let second = b.script("count-0@2", COUNTER);
@@ -376,7 +386,8 @@ fn restored_container_dies_with_shim() {
 
 #[test]
 fn abort_at_last_hook_cleans_up() {
-    let (a, b) = (Node::new(), Node::new());
+    let a = Node::new();
+    let b = Node::new();
     let (first, container) = start_counter(&a);
     let checkpoint = dump_container(&container, &first);
     let second = b.script("count-0@2", COUNTER);
@@ -394,7 +405,8 @@ fn abort_at_last_hook_cleans_up() {
 
 #[test]
 fn new_agent_replies_to_pending_hook() {
-    let (a, b) = (Node::new(), Node::new());
+    let a = Node::new();
+    let b = Node::new();
     let (first, container) = start_counter(&a);
     let checkpoint = dump_container(&container, &first);
     let second = b.script("count-0@2", COUNTER);
@@ -409,7 +421,8 @@ fn new_agent_replies_to_pending_hook() {
 
 #[test]
 fn expired_lease_blocks_restore() {
-    let (a, b) = (Node::new(), Node::new());
+    let a = Node::new();
+    let b = Node::new();
     let (first, container) = start_counter(&a);
     let checkpoint = dump_container(&container, &first);
     let second = b.script("count-0@2", COUNTER);
@@ -424,7 +437,8 @@ fn expired_lease_blocks_restore() {
 
 #[test]
 fn deletes_container_waiting_at_hook() {
-    let (a, b) = (Node::new(), Node::new());
+    let a = Node::new();
+    let b = Node::new();
     let (first, container) = start_counter(&a);
     let checkpoint = dump_container(&container, &first);
     let second = b.script("count-0@2", COUNTER);

@@ -18,7 +18,8 @@ const STACK_BYTES: usize = 64 << 10;
 #[test]
 fn removes_tree_deeper_than_stack_and_fd_limit() {
     let home = tempfile::tempdir().expect("a directory");
-    let (deep, kept) = (home.path().join("deep"), home.path().join("kept"));
+    let deep = home.path().join("deep");
+    let kept = home.path().join("kept");
     fs::create_dir_all(kept.join("below")).expect("a directory");
     let mut directory: OwnedFd = fs::File::open(home.path()).expect("open").into();
     for level in 0..LEVELS {

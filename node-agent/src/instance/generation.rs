@@ -25,7 +25,8 @@ pub(crate) fn first_generation() -> Result<SeedFile> {
 /// restore. The containers' files must already be extracted from the checkpoint, but not in use yet.
 pub(crate) fn next_generation(machine: &Machine, id: &InstanceId) -> Result<()> {
     for member in list_containers(machine, id)? {
-        let (file, new) = (upper_dir(machine, &member).join(GENERATION_FILE), new_id()?);
+        let file = upper_dir(machine, &member).join(GENERATION_FILE);
+        let new = new_id()?;
         // The container may have replaced the file with a symlink. Also, CRIU rejects an open file whose size
         // has changed.
         if file.symlink_metadata().is_ok_and(|found| found.is_file() && found.len() == new.len() as u64) {

@@ -54,7 +54,9 @@ impl FreezePriority {
 
 impl Drop for FreezePriority {
     fn drop(&mut self) {
-        let (machine, node, id) = (self.0.clone(), self.1.clone(), self.2.clone());
+        let machine = self.0.clone();
+        let node = self.1.clone();
+        let id = self.2.clone();
         std::thread::spawn(move || {
             std::thread::sleep(PRIORITY_LINGER);
             update(&machine, &node, |freezing| {

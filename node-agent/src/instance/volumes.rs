@@ -339,7 +339,8 @@ pub(crate) fn grow_in_use(machine: &Machine, volumes: &[VolumeAssignment]) -> Re
 
 /// Grows a mounted volume to `size_bytes` if it is smaller.
 fn grow(local: &LocalVolume, size_bytes: u64) -> Result<(), GrowError> {
-    let (image, growing) = (local.image(), local.resize_marker());
+    let image = local.image();
+    let growing = local.resize_marker();
     let failed =
         |cause| GrowError::Failed(VolumeIoError { operation: "enlarge", path: image.clone(), cause });
     // The image file grows before its filesystem does, so its length is meaningless after an interrupted

@@ -45,7 +45,8 @@ pub(crate) async fn run_sessions(agent: SessionContext, update: ReportSources) {
     let machine = &agent.machine;
     let mut search =
         LeaderDiscovery::new(machine.credentials.clone(), &machine.config.schedulers, 0, |endpoint| endpoint);
-    let (mut refusals, mut is_on_hold) = (BTreeSet::new(), false);
+    let mut refusals = BTreeSet::new();
+    let mut is_on_hold = false;
     loop {
         search.set_schedulers(agent.node.schedulers(&machine.config.schedulers));
         let attached = attach(&agent, &mut search, update.clone(), is_on_hold).await;
@@ -54,7 +55,8 @@ pub(crate) async fn run_sessions(agent: SessionContext, update: ReportSources) {
         is_on_hold &= !refusal.is_some_and(DiscoveryError::is_too_large);
         match attached {
             Ok(mut session) => {
-                (refusals, is_on_hold) = (BTreeSet::new(), false);
+                refusals = BTreeSet::new();
+                is_on_hold = false;
                 let ended = session.run().await;
                 let ended =
                     ended.err().unwrap_or_else(|| anyhow::anyhow!("the scheduler closed the session"));
@@ -111,7 +113,8 @@ async fn attach(
 
 /// Returns the last assignment that the node has accepted, also if it has rebooted since.
 async fn last_assignment(agent: &SessionContext) -> Assignment {
-    let (current, store) = (Assignment::clone(&agent.node.assignment()), agent.store.clone());
+    let current = Assignment::clone(&agent.node.assignment());
+    let store = agent.store.clone();
     if current.node.is_some() {
         return current;
     }

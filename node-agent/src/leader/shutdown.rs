@@ -26,7 +26,9 @@ pub(crate) async fn drain(config: &Config) -> Result<()> {
     let credentials = Credentials::load(&config.tls)?;
     let known = StateStore::open(config)?.read()?.assignment.schedulers.clone();
     let schedulers: Vec<SocketAddr> = known.into_iter().chain(config.schedulers.iter().copied()).collect();
-    let (started, mut answered, mut last) = (Instant::now(), Instant::now(), String::new());
+    let started = Instant::now();
+    let mut answered = Instant::now();
+    let mut last = String::new();
     while started.elapsed() < within {
         match ask(&credentials, &schedulers, within - started.elapsed().min(within)).await {
             Ok(DrainSelfResponse { ended, message }) => {
@@ -36,7 +38,8 @@ pub(crate) async fn drain(config: &Config) -> Result<()> {
                 if ended {
                     return Ok(());
                 }
-                (answered, last) = (Instant::now(), message);
+                answered = Instant::now();
+                last = message;
             }
             Err(error) if answered.elapsed() >= OUTAGE_TIMEOUT => {
                 bail!("failed to drain the node: {error:#}")

@@ -45,10 +45,13 @@ pub(super) async fn bundle(
 ) -> Result<Bundle> {
     let id = &member.instance;
     let base = lifecycle.machine.root_id(task.ip)?;
-    let (container, image) = (task.template.container().clone(), task.image.clone());
-    let (secrets, fetched) =
-        (lifecycle.secrets.clone(), lifecycle.secrets.fetch(id, task, &container).await?);
-    let (instance, own_id, task) = (runtime_id(member), id.clone(), task.clone());
+    let container = task.template.container().clone();
+    let image = task.image.clone();
+    let secrets = lifecycle.secrets.clone();
+    let fetched = lifecycle.secrets.fetch(id, task, &container).await?;
+    let instance = runtime_id(member);
+    let own_id = id.clone();
+    let task = task.clone();
     let writable_dir = writable_dir(&lifecycle.machine, member);
     let make = move |machine: &Machine| {
         let image = image_config(machine, image.as_ref())?;
@@ -132,7 +135,8 @@ fn add_init(overrides: &mut SpecOverrides, contents: VolumeContents) -> Result<S
 fn host_directories(machine: &Machine, container: &Container) -> Result<Vec<Mount>> {
     let Config { host_paths, shared_paths, .. } = &machine.config;
     let mount = |wanted: &HostPath| {
-        let (path, read_only) = (Path::new(&wanted.path), wanted.read_only);
+        let path = Path::new(&wanted.path);
+        let read_only = wanted.read_only;
         let offer = host_paths.iter().chain(shared_paths).find(|offer| offer.path == wanted.path);
         let offer =
             offer.with_context(|| format!("host path {} is not allowed on this node", wanted.path))?;
@@ -236,7 +240,8 @@ pub(super) fn limits(
     node_cpu_millis: Option<u64>,
 ) -> CgroupLimits {
     let some = |amount: u64| Some(amount).filter(|amount| *amount > 0);
-    let (asked, most) = (ResourceAmounts::from(requests), ResourceAmounts::from(limits));
+    let asked = ResourceAmounts::from(requests);
+    let most = ResourceAmounts::from(limits);
     CgroupLimits {
         cpu_shares: Some(cpu_shares(Resources { requests, limits })),
         cpu_quota_us: cpu_quota(some(most.cpu_millis.min(node_cpu_millis.unwrap_or(u64::MAX)))).quota_us,
@@ -259,7 +264,8 @@ fn seeds(id: &InstanceId, ip: Ipv4Addr, resolver: Ipv4Addr, container: &Containe
     let mut names: Vec<String> =
         container.hostname.iter().cloned().chain([id.task.to_string(), id.task.short()]).collect();
     names.dedup();
-    let (name, names) = (host_name(container, id), names.join(" "));
+    let name = host_name(container, id);
+    let names = names.join(" ");
     let file =
         |path: &str, content: String| SeedFile { path: path.into(), content: SeedContent::Text(content) };
     let mut seeds = vec![

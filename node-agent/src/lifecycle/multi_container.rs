@@ -47,7 +47,8 @@ pub(super) async fn start(
 }
 
 async fn start_one(lifecycle: &Lifecycle, task: &TaskAssignment, plan: ContainerPlan) -> Result<()> {
-    let (member, is_init) = (plan.member.clone(), plan.is_init);
+    let member = plan.member.clone();
+    let is_init = plan.is_init;
     let lease = lease(lifecycle, task).await?;
     let start = move |machine: &Machine| {
         let container = plan.create(machine)?;
@@ -72,7 +73,8 @@ async fn wait_for(
     container: &Container,
     own: &TaskAssignment,
 ) -> Result<()> {
-    let (id, is_init) = (member.instance.clone(), own.template.container().is_init);
+    let id = member.instance.clone();
+    let is_init = own.template.container().is_init;
     lifecycle.node.send(NodeMessage::ContainersChanged(id.clone())).await;
     let (sender, ended) = oneshot::channel();
     listen(member.clone(), container, ContainerRun::current(lifecycle, &member)?, |_, ended| {

@@ -115,7 +115,9 @@ fn scan(
 /// Sets the limits of the parent cgroup of all containers. Called periodically, because systemd resets a
 /// unit's cgroup limits on reload.
 fn limit_parent_cgroup(machine: &Machine) {
-    let (cgroup, capacity, bounds) = (machine.cgroups.cgroup(), machine.about.capacity, &machine.limits);
+    let cgroup = machine.cgroups.cgroup();
+    let capacity = machine.about.capacity;
+    let bounds = &machine.limits;
     let limit = |memory_bytes| cgroup.set_aggregate_limits(memory_bytes, capacity.pids.min(bounds.pids));
     if let Err(error) = limit(capacity.memory_bytes.min(bounds.memory_bytes)) {
         // While the tasks use more than `[capacity]`, at least protect the memory reserved for the system.

@@ -54,7 +54,8 @@ pub(super) async fn plans(
     if plans.len() == 1 {
         return Ok(plans);
     }
-    let (name, task) = (id.clone(), task.clone());
+    let name = id.clone();
+    let task = task.clone();
     let join = move |machine: &Machine| {
         share_namespaces(&mut plans, &task.template)?;
         write_container_list(machine, &name, &task)?;

@@ -99,7 +99,8 @@ pub(crate) async fn restart_sidecar(
             plans.into_iter().find(|plan| plan.member == member).context("the task has no such sidecar")?;
         let container = replace(lifecycle, task, plan).await?;
         probe::init_container_health(&lifecycle.machine, &member, &own).await;
-        let (member, watcher) = (member.clone(), lifecycle.clone());
+        let member = member.clone();
+        let watcher = lifecycle.clone();
         let start = move |machine: &Machine| {
             member.record_earlier_exits(machine, backoff.consecutive_exits)?;
             container.start()?;
@@ -117,7 +118,8 @@ pub(crate) async fn restart_sidecar(
 
 /// Replaces a container with a newly created one, keeping the old log as the previous log.
 async fn replace(lifecycle: &Lifecycle, task: &TaskAssignment, plan: ContainerPlan) -> Result<Container> {
-    let (id, lease) = (plan.member.instance.clone(), lease(lifecycle, task).await?);
+    let id = plan.member.instance.clone();
+    let lease = lease(lifecycle, task).await?;
     let replace = move |machine: &Machine| {
         delete(machine, &plan.member, Retention::Keep)?;
         let container = plan.create(machine)?;
@@ -128,7 +130,8 @@ async fn replace(lifecycle: &Lifecycle, task: &TaskAssignment, plan: ContainerPl
 }
 
 async fn fail(lifecycle: &Lifecycle, member: InstanceContainer, earlier_exits: u32, reason: String) {
-    let (id, watcher) = (member.instance.clone(), lifecycle.clone());
+    let id = member.instance.clone();
+    let watcher = lifecycle.clone();
     let fail = move |machine: &Machine| {
         let _never_created = machine.cgroup(&member).kill_all();
         let cause = ExitCause { container: member.name.clone(), exit: lost_exit(), reason: Some(reason) };

@@ -41,8 +41,10 @@ impl ContainerRun {
     pub(super) fn current(lifecycle: &Lifecycle, member: &InstanceContainer) -> Result<ContainerRun> {
         let is_multi_container = list_containers(&lifecycle.machine, &member.instance)?.len() > 1;
         let own = if is_multi_container { lifecycle.machine.last_state(member)? } else { None };
-        let (id, shim) = (member.instance.clone(), own.map(|state| state.shim));
-        let (lifecycle, member) = (lifecycle.clone(), member.clone());
+        let id = member.instance.clone();
+        let shim = own.map(|state| state.shim);
+        let lifecycle = lifecycle.clone();
+        let member = member.clone();
         Ok(ContainerRun { lifecycle, member, id, is_multi_container, shim })
     }
 
@@ -151,7 +153,8 @@ impl ContainerRun {
     /// Sends containers their stop signal and kills them after the grace period. A task no longer assigned to
     /// this node gets no grace period.
     pub(super) fn stop(&self, members: &[InstanceContainer]) -> Result<()> {
-        let (machine, task) = (&self.lifecycle.machine, self.lifecycle.node.task(&self.id).ok());
+        let machine = &self.lifecycle.machine;
+        let task = self.lifecycle.node.task(&self.id).ok();
         let deadline = Instant::now()
             + task.as_ref().map_or(Duration::ZERO, |task| task.template.termination_grace_period);
         let mut signaled = Vec::new();

@@ -94,7 +94,8 @@ pub(crate) async fn prepare(
     // Init containers have already finished, so only their logs are transferred.
     for ContainerPlan { member, bundle, io, .. } in plans.into_iter().filter(|plan| !plan.is_init) {
         let (log_dir, log_level) = criu_logs(machine, &member)?;
-        let (criu, images_dir) = (criu.program().into(), dump_dir(machine, &member));
+        let criu = criu.program().into();
+        let images_dir = dump_dir(machine, &member);
         let params =
             RestoreParams { criu, images_dir, log_dir, log_level, connections, verify, max_downtime };
         let prepare = move |machine: &Machine| {

@@ -63,7 +63,8 @@ async fn run_pre_stop_hooks(
     task: &TaskAssignment,
     grace: Duration,
 ) -> Duration {
-    let (Lifecycle { machine, node, .. }, started) = (lifecycle, Instant::now());
+    let Lifecycle { machine, node, .. } = lifecycle;
+    let started = Instant::now();
     // A failure to unpause is reported when the container is signaled.
     if task.template.containers.iter().all(|container| container.lifecycle.pre_stop.is_none())
         || machine.blocking_for(id, ensure_unpaused).await.is_err()

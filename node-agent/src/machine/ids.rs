@@ -54,7 +54,8 @@ fn overlapping_users<'l>(list: &'l str, ids: &Range<u64>) -> Vec<&'l str> {
     let shares = |line: &'l str| {
         let (user, range) = line.split_once(':')?;
         let (first, count) = range.split_once(':')?;
-        let (first, count): (u64, u64) = (first.parse().ok()?, count.parse().ok()?);
+        let first: u64 = first.parse().ok()?;
+        let count: u64 = count.parse().ok()?;
         (first < ids.end && ids.start < first.saturating_add(count)).then_some(user)
     };
     list.lines().filter_map(shares).collect()

@@ -23,7 +23,8 @@ pub(crate) struct NodeLimits {
 
 impl NodeLimits {
     pub(super) fn from_config(config: &Config) -> Result<NodeLimits> {
-        let (limits, dir) = (config.limits, config.data_dir.clone());
+        let limits = config.limits;
+        let dir = config.data_dir.clone();
         let or = |set: Option<MemoryBytes>, default| set.map_or(default, |bytes| bytes.0);
         let disk = rustix::fs::statvfs(&dir).failed_to("get the disk size of", &dir)?;
         // A tmpfs without a limit reports zero blocks.

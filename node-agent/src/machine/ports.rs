@@ -78,10 +78,8 @@ mod tests {
 
     #[test]
     fn reads_the_kernels_socket_tables() {
-        let (tcp, udp) = (
-            std::net::TcpListener::bind("0.0.0.0:0").unwrap(),
-            std::net::UdpSocket::bind("0.0.0.0:0").unwrap(),
-        );
+        let tcp = std::net::TcpListener::bind("0.0.0.0:0").unwrap();
+        let udp = std::net::UdpSocket::bind("0.0.0.0:0").unwrap();
         let sockets = both_families(net::tcp(), net::tcp6())
             .unwrap()
             .map(|one| (one.local_address, one.remote_address));

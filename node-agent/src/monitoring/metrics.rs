@@ -61,10 +61,12 @@ pub(crate) async fn serve(
 impl Exporter {
     /// Closes the connection after its first request, so that the timeout never cuts a later one.
     async fn serve_once(self: Arc<Exporter>, stream: Connection) {
-        let (peer, requested) = (stream.peer().clone(), CancellationToken::new());
+        let peer = stream.peer().clone();
+        let requested = CancellationToken::new();
         let on_request = requested.clone();
         let service = hyper::service::service_fn(move |request| {
-            let (exporter, peer) = (self.clone(), peer.clone());
+            let exporter = self.clone();
+            let peer = peer.clone();
             on_request.cancel();
             async move { Ok::<_, Infallible>(respond(exporter.handle(request, &peer).await)) }
         });
@@ -95,8 +97,8 @@ impl Exporter {
     }
 
     fn scrape(&self) -> String {
-        let (machine, age_ms) =
-            (&self.machine, self.contact.current().renewed_ms.map(|_| self.contact.silence_ms()));
+        let machine = &self.machine;
+        let age_ms = self.contact.current().renewed_ms.map(|_| self.contact.silence_ms());
         let mut scrape = Scrape::new(machine.credentials.certificate().map(|own| own.expires_ms));
         let capacity = machine.about.capacity;
         scrape.add("machine_cpu_cores", "CPU that the node offers", capacity.cpu_millis as f64 / 1000.0);

@@ -80,7 +80,8 @@ pub(crate) async fn run_sampler(
     histories: watch::Sender<UsageHistories>,
     samples: RecentSamples,
 ) {
-    let (mut before, mut has_new_tasks) = (Counters::default(), true);
+    let mut before = Counters::default();
+    let mut has_new_tasks = true;
     loop {
         let assignment = node.assignment();
         let is_known = assignment.tasks.keys().eq(before.tasks.keys().map(|id| &id.task));
@@ -187,7 +188,8 @@ fn record(
 /// Computes how much of the node's capacity goes to steal time and to processes outside of tasks. With
 /// `[capacity]`, those have the rest of the machine's CPUs first, and their memory doesn't count.
 fn non_task_usage(machine: &Machine, tasks: TaskUsage, before: &Counters, now: &Counters) -> TaskUsage {
-    let (configured, capacity) = (&machine.config.capacity, machine.about.capacity);
+    let configured = &machine.config.capacity;
+    let capacity = machine.about.capacity;
     let unused_millis = capacity.cpu_millis.saturating_sub(tasks.cpu_millis);
     // No migration between nodes on one kernel would escape its other processes.
     let is_inescapable = configured.cpu.is_some() && machine.config.shares_kernel();
@@ -207,7 +209,8 @@ fn non_task_usage(machine: &Machine, tasks: TaskUsage, before: &Counters, now: &
 fn rates(before: &CgroupUsage, now: &CgroupUsage, limit_millis: Option<u64>, elapsed_ms: u64) -> TaskUsage {
     let rate = |before_us: u64, now_us: u64| now_us.saturating_sub(before_us) / elapsed_ms.max(1);
     let share = |before_us, now_us| u32::try_from(rate(before_us, now_us).min(1000)).unwrap_or(1000);
-    let (cpu_millis, pressures) = (rate(before.cpu_us, now.cpu_us), before.pressure.zip(now.pressure));
+    let cpu_millis = rate(before.cpu_us, now.cpu_us);
+    let pressures = before.pressure.zip(now.pressure);
     TaskUsage {
         cpu_millis,
         cpu_pressure_permille: pressures.map(|(before, now)| share(before.cpu_us, now.cpu_us)),

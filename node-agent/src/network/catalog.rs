@@ -63,7 +63,8 @@ impl Catalog {
     pub(crate) async fn run_persist_loop(self) {
         let mut changes = self.watch();
         while changes.changed().await.is_ok() {
-            let (path, known) = (self.path.clone(), changes.borrow_and_update().clone());
+            let path = self.path.clone();
+            let known = changes.borrow_and_update().clone();
             if let Err(error) = blocking(move || write_json(&path, &*known)).await {
                 tracing::warn!("{error:#}");
             }

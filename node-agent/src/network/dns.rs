@@ -98,7 +98,8 @@ impl RequestHandler for DnsHandler {
 impl DnsHandler {
     /// Resolves a name as the querying task sees it.
     fn resolve(&self, client: IpAddr, name: &str, kind: RecordType) -> Answer {
-        let (assignment, catalog) = (self.node.assignment(), self.catalog.current());
+        let assignment = self.node.assignment();
+        let catalog = self.catalog.current();
         // A task that has just migrated here may ask before its node has seen the commit.
         let Some(task) = assignment.owned_and_incoming().find(|task| task.ip == client) else {
             return answer(&catalog, &self.ranges, namespace::DEFAULT, name, kind);
@@ -116,7 +117,8 @@ impl DnsHandler {
 
     async fn look_up(&self, request: &Request) -> (ResponseCode, Vec<Record>) {
         let Ok(asked) = request.request_info() else { return (ResponseCode::FormErr, Vec::new()) };
-        let (name, kind) = (asked.query.name(), asked.query.query_type());
+        let name = asked.query.name();
+        let kind = asked.query.query_type();
         match self.resolve(request.src().ip(), &name.to_ascii(), kind) {
             Answer::Records(records) => {
                 let record = |(ttl, data)| Record::from_rdata(name.into(), ttl, data);

@@ -63,7 +63,8 @@ pub(crate) async fn run_resolver(machine: Machine, node: NodeHandle, catalog: Ca
     let (event_sender, mut events) = mpsc::channel(16);
     let stream = subscription::run_stream(machine.clone(), node.clone(), event_sender);
     tokio::pin!(stream);
-    let (mut lookup_check, mut idle_scan) = (interval(LOOKUP_CHECK_INTERVAL), interval(IDLE_SCAN_INTERVAL));
+    let mut lookup_check = interval(LOOKUP_CHECK_INTERVAL);
+    let mut idle_scan = interval(IDLE_SCAN_INTERVAL);
     lookup_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
     idle_scan.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut lookup_counts: BTreeMap<Option<Ipv4Addr>, u32> = BTreeMap::new();

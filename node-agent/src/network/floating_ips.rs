@@ -76,7 +76,9 @@ pub(crate) async fn check_unused(machine: &Machine, task: &TaskAssignment) -> Re
 
 impl FloatingIps {
     pub(crate) fn new(machine: &Machine, node: &NodeHandle, contact: &Arc<LeaderContact>) -> FloatingIps {
-        let (machine, node, contact) = (machine.clone(), node.clone(), contact.clone());
+        let machine = machine.clone();
+        let node = node.clone();
+        let contact = contact.clone();
         FloatingIps { machine, node, contact, acquired: watch::Sender::default(), yielded: Arc::default() }
     }
 
@@ -105,12 +107,14 @@ impl FloatingIps {
 
     /// Runs for the lifetime of the agent.
     pub(crate) async fn run(self, catalog: Catalog) -> Result<()> {
-        let (mut assignment, mut known) = (self.node.watch_assignment(), catalog.watch());
+        let mut assignment = self.node.watch_assignment();
+        let mut known = catalog.watch();
         assignment.wait_for(|_| self.machine.network().is_ok()).await?;
         let _hook = AbortOnDropHandle::new(tokio::spawn(hook::run(self.clone())));
         let mut veths = self.machine.network()?.watch_veths();
         let mut repairs = interval(REPAIR_INTERVAL);
-        let (mut responders, mut routes) = (BTreeMap::new(), None);
+        let mut responders = BTreeMap::new();
+        let mut routes = None;
         loop {
             let assigned = assignment.borrow_and_update().clone();
             let local: BTreeMap<_, _> = assigned
@@ -144,7 +148,9 @@ impl FloatingIps {
         local: &BTreeMap<(InstanceId, FloatingIp), Ipv4Addr>,
         applied: &mut Option<BTreeMap<Ipv4Addr, Ipv4Addr>>,
     ) -> Result<()> {
-        let (network, catalog, before) = (self.machine.network()?, catalog.current(), applied.take());
+        let network = self.machine.network()?;
+        let catalog = catalog.current();
+        let before = applied.take();
         let mut wanted: BTreeMap<_, _> =
             catalog.floating_ips().map(|(address, task, _)| (address, task)).collect();
         for ((id, ip), task) in local {
@@ -172,7 +178,9 @@ impl FloatingIps {
 
     async fn try_respond(&self, id: &InstanceId, ip: FloatingIp) -> Result<()> {
         let network = self.machine.network()?;
-        let (mut veths, mut ticks, mut announced) = (network.watch_veths(), interval(CHECK_INTERVAL), 0);
+        let mut veths = network.watch_veths();
+        let mut ticks = interval(CHECK_INTERVAL);
+        let mut announced = 0;
         let responder = network.arp_responder(ip.address, ip.network).await?;
         // A restarted agent doesn't know whether it has yielded.
         let mut has_served = false;

@@ -127,7 +127,8 @@ impl PolicyEnforcer {
     /// Keeps the kernel's firewall, service IPs and published ports in sync with the node's assignment and
     /// the workload catalog, for the lifetime of the agent.
     pub(crate) async fn run(self, machine: Machine, node: NodeHandle) -> Result<()> {
-        let (mut assignment, mut known) = (node.watch_assignment(), self.catalog.watch());
+        let mut assignment = node.watch_assignment();
+        let mut known = self.catalog.watch();
         // The node's network is set up before its first assignment arrives.
         assignment.wait_for(|_| machine.network().is_ok()).await?;
         assignment.mark_changed();
@@ -138,8 +139,8 @@ impl PolicyEnforcer {
         let mut checks = tokio::time::interval(HOST_CHECK_INTERVAL);
         checks.reset();
         loop {
-            let (assigned, catalog) =
-                (assignment.borrow_and_update().clone(), known.borrow_and_update().clone());
+            let assigned = assignment.borrow_and_update().clone();
+            let catalog = known.borrow_and_update().clone();
             if let Some(services) = &mut services
                 && let Err(error) = services.replace(&rules::services(&catalog))
             {
@@ -188,7 +189,8 @@ impl PolicyEnforcer {
             Ok(machine.network()?.update_firewall(before.as_ref(), &rules).map(|()| rules)?)
         };
         let applied = machine.blocking(apply).await;
-        let (failure, rules) = (applied.as_ref().err().map(|error| format!("{error:#}")), applied.ok());
+        let failure = applied.as_ref().err().map(|error| format!("{error:#}"));
+        let rules = applied.ok();
         if let Some(failure) = &failure {
             tracing::error!(
                 "failed to install firewall rules, so this node's containers are not isolated from each other: {failure}"
@@ -222,7 +224,8 @@ async fn repair_host(machine: &Machine, applied: &mut AppliedState) -> Result<()
 /// Updates the WireGuard peers if this node uses encryption, and logs nodes that are unreachable because
 /// their `encryption` setting differs.
 async fn sync_encryption(machine: &Machine, catalog: &catalog::Catalog) -> Result<()> {
-    let (own, encrypts) = (machine.config.underlay_ip, machine.config.encryption == Encryption::Wireguard);
+    let own = machine.config.underlay_ip;
+    let encrypts = machine.config.encryption == Encryption::Wireguard;
     let keys = rules::keys(catalog, own);
     let others = catalog.nodes.keys().filter(|underlay| **underlay != own);
     for other in others.filter(|underlay| keys.contains_key(underlay) != encrypts) {
@@ -282,7 +285,8 @@ mod tests {
 
     #[test]
     fn only_removals_of_migrated_tasks_wait_for_a_reload() {
-        let (rules, now) = (Some(with_instances(&[1, 2, 3])), Instant::now());
+        let rules = Some(with_instances(&[1, 2, 3]));
+        let now = Instant::now();
         let mut applied = AppliedState { rules, ..AppliedState::default() };
         let mut is_due = |wanted, after| {
             applied.migrated.extend(with_instances(&[2, 3]).instances.into_values());

@@ -119,7 +119,8 @@ fn merge_states(mut main: ShimState, sidecars: &[Option<ShimState>]) -> ShimStat
 /// Marks a task instance's state as unknown and schedules another inspection. No action may be taken on the
 /// instance until then.
 fn unknown(parts: &ActionContext, id: &InstanceId) -> Instance {
-    let (lifecycle, id) = (parts.lifecycle.clone(), id.clone());
+    let lifecycle = parts.lifecycle.clone();
+    let id = id.clone();
     tokio::spawn(async move {
         tokio::time::sleep(REINSPECT_DELAY).await;
         // Ignore the result: the node actor inspects the instance itself.

@@ -206,7 +206,8 @@ mod tests {
 
     #[test]
     fn reboot_keeps_the_schedulers() {
-        let (dir, mut state) = (tempfile::tempdir().unwrap(), sample_state());
+        let dir = tempfile::tempdir().unwrap();
+        let mut state = sample_state();
         Arc::make_mut(&mut state.assignment).schedulers = ["10.0.0.4:7000".parse().unwrap()].into();
         open_store(dir.path()).write(&state).unwrap();
         let rebooted = StateStore { boot_id: "another".into(), ..open_store(dir.path()) };

@@ -50,7 +50,8 @@ const MAX_PENDING_REQUESTS: usize = 1024;
 /// Starts fetching a restored task's missing memory from the migration's source in the background. Does
 /// nothing unless the migration allows post-copy.
 pub(crate) fn fetch(target: &MigrationTarget, id: &InstanceId) {
-    let (target, id) = (target.clone(), id.clone());
+    let target = target.clone();
+    let id = id.clone();
     tokio::spawn(async move {
         let mut assignment = target.node.watch_assignment();
         // The persisted assignment may not include the migration yet, but an assignment from a leader does.

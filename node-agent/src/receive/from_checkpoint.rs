@@ -53,7 +53,9 @@ pub(crate) async fn restore_checkpoint(
     let mut ready = PreparedRestore::new(target, id, task, registered).await?;
     // Sockets may be bound to the address of the checkpointed task.
     ready.secondary_ip = Some(file.header().subject.ip).filter(|ip| *ip != task.ip);
-    let (ip, volumes, previous_first_id) = (task.ip, task.volumes.clone(), Some(file.header().first_id));
+    let ip = task.ip;
+    let volumes = task.volumes.clone();
+    let previous_first_id = Some(file.header().first_id);
     let incoming =
         IncomingTask { id: id.clone(), ip, previous_first_id, needs, identity, volumes, verify: None };
     let inbox = open_inbox(target, incoming, &file.header().subject.task).await?;

@@ -206,7 +206,8 @@ impl Inbox {
         }
         self.flushed_bytes = self.bytes;
 
-        let (machine, id) = (self.target.machine.clone(), self.incoming.id.clone());
+        let machine = self.target.machine.clone();
+        let id = self.incoming.id.clone();
         self.flushing = Some(tokio::task::spawn_blocking(move || {
             // A container that has finished on the source has no directory.
             let flush = |(_, dir): (_, PathBuf)| if dir.exists() { Ok(sync(&dir)?) } else { Ok(()) };
@@ -280,7 +281,9 @@ impl ArchiveWorker {
         let Inbox { target, incoming, .. } = inbox;
         let is_precopy = inbox.is_precopy;
         let (chunks, parts) = mpsc::channel(ARCHIVE_QUEUE_CAPACITY);
-        let (here, who, what) = (target.machine.clone(), incoming.clone(), archive.clone());
+        let here = target.machine.clone();
+        let who = incoming.clone();
+        let what = archive.clone();
         let take = move || unpack_round(&here, &who, &what, files, ArchiveReader::new(parts), is_precopy);
         let work = target.lifecycle.workers.spawn(&incoming.id, take);
         ArchiveWorker { archive, chunks, work }

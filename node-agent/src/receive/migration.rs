@@ -59,8 +59,10 @@ pub(crate) async fn receive(
     let requests = Requests { messages, pages };
     let (responses, receiver) = mpsc::channel(4);
     tokio::spawn(async move {
-        let (id, task) = (incoming.id.clone(), &incoming.migration.task);
-        let (volumes, verify) = (task.volumes.clone(), Some(incoming.migration.params.verify));
+        let id = incoming.id.clone();
+        let task = &incoming.migration.task;
+        let volumes = task.volumes.clone();
+        let verify = Some(incoming.migration.params.verify);
         let task =
             IncomingTask { id, ip: task.ip, previous_first_id: None, needs, identity, volumes, verify };
         match run_migration(&target, &incoming, task, requests, &responses).await {

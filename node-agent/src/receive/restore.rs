@@ -386,7 +386,8 @@ fn resolve_peers(machine: &Machine, pid: i32) {
 /// Makes a restored task resume sending queued data on the TCP connections between its own processes. Runs in
 /// the background, since TCP timers would eventually do the same.
 fn wake_senders(machine: &Machine, id: &InstanceId) {
-    let (machine, id) = (machine.clone(), id.clone());
+    let machine = machine.clone();
+    let id = id.clone();
     tokio::task::spawn_blocking(move || {
         let wake = |member: &InstanceContainer| Ok(wake_local_senders(&machine.freezer(member)?)?);
         if let Err(error) =

@@ -212,8 +212,8 @@ fn write(memory: &mut TaskStores, pages: Pages) -> Result<()> {
 /// Fails if the migration's source has sent far more memory than it declared, which could fill this node's
 /// disk.
 fn check_size_limit<'a>(stores: impl IntoIterator<Item = &'a PageStore>, needs_bytes: u64) -> Result<()> {
-    let (bytes, most) =
-        (stores.into_iter().map(PageStore::bytes).sum::<u64>(), max_transfer_bytes(needs_bytes));
+    let bytes = stores.into_iter().map(PageStore::bytes).sum::<u64>();
+    let most = max_transfer_bytes(needs_bytes);
     ensure!(
         bytes <= most,
         "the source exceeded the limit of {most} bytes of memory for a task that declared {needs_bytes} bytes"

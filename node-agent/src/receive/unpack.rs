@@ -244,7 +244,8 @@ fn shift_owners(dir: &Path, from: u32, to: u32) -> Result<()> {
 fn shift_owner(path: &Path, from: u32, to: u32) -> Result<Metadata> {
     let moved = |id: u32| id.checked_sub(from).filter(|id| *id < IDS_PER_CONTAINER).map(|id| to + id);
     let meta = path.symlink_metadata().failed_to("stat", path)?;
-    let (user, group) = (moved(meta.uid()), moved(meta.gid()));
+    let user = moved(meta.uid());
+    let group = moved(meta.gid());
     if user.is_some() || group.is_some() {
         lchown(path, user, group).failed_to("change the owner of", path)?;
         // chown clears the setuid and setgid bits.

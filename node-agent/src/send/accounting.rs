@@ -220,7 +220,8 @@ mod tests {
             let present: Vec<_> =
                 self.task.values().map(|(_, memory)| pages(memory.keys().copied())).collect();
             let written = std::mem::take(&mut self.written);
-            let (nothing, fresh) = (Ranges::new(), std::mem::take(&mut self.fresh));
+            let nothing = Ranges::new();
+            let fresh = std::mem::take(&mut self.fresh);
             let scan: Vec<_> = self
                 .task
                 .iter()

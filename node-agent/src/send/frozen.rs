@@ -201,7 +201,8 @@ const RELAY_TIME: Duration = Duration::from_secs(2);
 /// them to the overlay network.
 fn forward_packets(source: &MigrationSource, id: &InstanceId, packets: IncomingBuffer) {
     let owner = source.node.assignment().routes.get(&packets.address()).copied();
-    let (source, id) = (source.clone(), id.clone());
+    let source = source.clone();
+    let id = id.clone();
     tokio::spawn(async move {
         let sent = async {
             let network = source.machine.network()?;

@@ -184,8 +184,8 @@ mod tests {
 
     #[test]
     fn only_fast_freezes_change_what_is_refused() {
-        let (history, predicted_ms) =
-            (MigrationHistory::default(), COUNTS.freeze_time().as_millis().try_into().unwrap());
+        let history = MigrationHistory::default();
+        let predicted_ms = COUNTS.freeze_time().as_millis().try_into().unwrap();
         froze(&history, "slow-0", 900);
         froze(&history, "fast-0", 20);
         let is_refused = |name, limit_ms| history.check_freeze(&task(name), &COUNTS, limit_ms).is_some();

@@ -60,7 +60,9 @@ impl MemorySender {
     /// Records the pages that dirty page scans found. Returns how many bytes of memory remain to be sent.
     fn record_scans(&mut self, scans: &[MemoryScan]) -> Result<u64> {
         self.compared_in = scans.iter().map(|scan| scan.compare_time).sum();
-        let (mut seen, mut new_memfds, no_mappings) = (Vec::new(), Vec::new(), Ranges::new());
+        let mut seen = Vec::new();
+        let mut new_memfds = Vec::new();
+        let no_mappings = Ranges::new();
         for (container, scan) in self.trackers.keys().zip(scans) {
             seen.extend(scan.processes.iter().map(|process| ScannedProcess {
                 process: process_number(*container, process.process),

@@ -155,7 +155,8 @@ pub(super) async fn preflight(
     params: MigrationParams,
     migration: Option<&MigrationAssignment>,
 ) -> Result<DumpCandidate> {
-    let (waits, history) = (waits_for_blockers(migration), migration.map(|_| source.history.clone()));
+    let waits = waits_for_blockers(migration);
+    let history = migration.map(|_| source.history.clone());
     let assignment = source.node.assignment();
     let lowered_limit = if migration.is_some() { source.check_lowered_limits(id)? } else { None };
     let check = move |machine: &Machine, id: &InstanceId| {
@@ -172,7 +173,8 @@ pub(super) async fn preflight(
         let mut blockers = candidate.blockers(machine, params)?;
         blockers.extend(lowered_limit);
         blockers.retain(|blocker| !waits || blocker.timeout().is_none());
-        let (counts, limit_ms) = (&candidate.report.counts, params.predicted_freeze_limit_ms());
+        let counts = &candidate.report.counts;
+        let limit_ms = params.predicted_freeze_limit_ms();
         blockers.extend(history.and_then(|history| history.check_freeze(&id.task, counts, limit_ms)));
         blockers.retain(|blocker| blocks(blocker, params.engine));
         ensure_no_blockers(&blockers)?;
@@ -362,7 +364,8 @@ impl OutgoingTransfer<'_> {
         let (result, precopy) = blocking(move || Ok((precopy.run(), precopy))).await?;
         let fixed_freeze_cost = precopy.fixed_freeze_cost();
         let Precopy { mut engine, trees, rounds, throttle_percent, converge, blockers, .. } = precopy;
-        (stats.rounds, stats.throttle_percent) = (rounds, throttle_percent);
+        stats.rounds = rounds;
+        stats.throttle_percent = throttle_percent;
         if let Err(error) = result {
             // Dropping the senders releases the task's page tracking, which can take long.
             tokio::task::spawn_blocking(move || drop((engine, trees))).await?;
@@ -402,7 +405,8 @@ impl OutgoingTransfer<'_> {
         mut remaining: RemainingState,
         throttle: &Throttle,
     ) -> Result<FreezeOutcome, TransferFailure> {
-        let (source, ip) = (self.source, self.request.ip);
+        let source = self.source;
+        let ip = self.request.ip;
         let mut tries = 0;
         let mut unsupported = 0;
         let is_reported = Arc::new(AtomicBool::new(false));

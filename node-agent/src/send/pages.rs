@@ -145,7 +145,8 @@ impl PageServer {
         }
         // Once the migration leaves the assignment, the processes may be killed at any time.
         assigned(&self.source, self.migration).map_err(PostcopyError::status)?;
-        let (processes, process) = (self.processes.clone(), wanted.process);
+        let processes = self.processes.clone();
+        let process = wanted.process;
         let read = blocking(move || Ok(read(&processes, process, &pages))).await;
         let read = read.unwrap_or_else(|error| Err(error.into())).map_err(PostcopyError::status)?;
         let messages: Vec<_> = read.into_iter().map(|pages| encode(pages, &mut self.compression)).collect();
@@ -203,7 +204,8 @@ mod tests {
         let wanted = Ranges::from_iter([Span { start, end: start + 4096 }]);
         let mut child = std::process::Command::new("true").spawn().unwrap();
         child.wait().unwrap();
-        let (me, ended) = (std::process::id().cast_signed(), child.id().cast_signed());
+        let me = std::process::id().cast_signed();
+        let ended = child.id().cast_signed();
         let processes = BTreeMap::from([(1, me), (2, ended)]);
         assert_eq!(read(&processes, 1, &wanted).unwrap()[0].data[..], page[..4096]);
         check(read(&processes, 2, &wanted), Code::DataLoss);

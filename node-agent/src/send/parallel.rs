@@ -24,7 +24,8 @@ impl StreamScaler<'_> {
     /// Samples the throughput and opens another parallel stream for memory pages if it is likely to help.
     /// Always returns `true`, which tells the caller to continue the pre-copy round.
     pub(super) fn sample(&self) -> bool {
-        let (now, sent) = (Instant::now(), self.stream.outbox.sent().memory);
+        let now = Instant::now();
+        let sent = self.stream.outbox.sent().memory;
         let (before, sent_before) = self.since.replace((now, sent));
         let mut connections = self.connections.borrow_mut();
         if connections.record_sent(sent.saturating_sub(sent_before), now - before) {

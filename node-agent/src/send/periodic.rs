@@ -90,7 +90,8 @@ impl Schedule {
                 ((self.interval * 2).min(BLOCKED_INTERVAL_MAX), reason.map(Migratability::Blocked))
             }
         };
-        (self.due, self.interval) = (now + interval, interval);
+        self.due = now + interval;
+        self.interval = interval;
         result
     }
 
@@ -106,7 +107,8 @@ impl Schedule {
 pub(crate) async fn run_preflights(source: MigrationSource, reports: watch::Receiver<Arc<StatusReports>>) {
     let mut schedules: BTreeMap<(InstanceId, u32), Schedule> = BTreeMap::new();
     loop {
-        let (now, reports) = (Instant::now(), reports.borrow().clone());
+        let now = Instant::now();
+        let reports = reports.borrow().clone();
         let mut before = std::mem::take(&mut schedules);
         for task in reports.tasks.values().filter(|task| is_undisturbed(task)) {
             let run = (InstanceId { task: task.task.clone(), epoch: task.epoch }, task.restarts);
@@ -200,7 +202,8 @@ mod tests {
 
     #[test]
     fn slow_check_delays_only_its_own_task() {
-        let (now, took) = (Instant::now(), Duration::from_secs(10));
+        let now = Instant::now();
+        let took = Duration::from_secs(10);
         let mut schedule = Schedule::new(now);
         assert_eq!((schedule.pause_after(took, now), schedule.due - now), (TICK, took * PAUSE_FACTOR));
     }
@@ -221,7 +224,8 @@ mod tests {
 
     #[test]
     fn blocker_is_reported_when_found_twice_in_a_row() {
-        let (now, blocker) = (Instant::now(), [Blocker::OpenTwice { path: "/pipe".into() }]);
+        let now = Instant::now();
+        let blocker = [Blocker::OpenTwice { path: "/pipe".into() }];
         let mut schedule = Schedule::new(now);
         let mut check = |is_blocked: bool| {
             let result = schedule.record(&blocker[..usize::from(is_blocked)], now);
@@ -229,7 +233,8 @@ mod tests {
         };
         let results =
             [false, false, true, false, true, true, true, true, false, false, false].map(&mut check);
-        let (yes, no) = (Some(true), Some(false));
+        let yes = Some(true);
+        let no = Some(false);
         assert_eq!(
             results,
             [

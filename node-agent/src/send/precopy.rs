@@ -175,8 +175,10 @@ impl Precopy {
     /// Sends the container logs. They are sent before the freeze even without pre-copy rounds, because
     /// copying them doesn't slow the task down.
     fn send_logs(&mut self) -> Result<()> {
-        let (number, migration) = (self.round_number(), self.migration_id());
-        let (source, cancel) = (&self.source, &self.cancel);
+        let number = self.round_number();
+        let migration = self.migration_id();
+        let source = &self.source;
+        let cancel = &self.cancel;
         self.trees.send_logs(&|| !cancel.is_cancelled() && !is_urgent(source, migration))?;
         self.stream.outbox.put(OutboxItem::round(number))?;
         self.wait_stored(number, None).map(drop)
@@ -201,7 +203,8 @@ impl Precopy {
             round.dirty_bytes = pending_bytes;
         }
         let decision = self.converge.next(&measured, freeze_instruction(&self.source, self.migration_id()));
-        (state.measured, state.converged) = (measured, decision.converged);
+        state.measured = measured;
+        state.converged = decision.converged;
         tracing::debug!(instance = %self.id, ?measured, ?decision, "pre-copy decision");
         if let Some(reporter) = &self.reporter {
             reporter.report_decision(&decision, self.round_number(), pending_bytes);
@@ -237,9 +240,12 @@ impl Precopy {
             self.stream.outbox.put(OutboxItem::round(number))?;
             self.wait_stored(number, None)?;
         }
-        let (link, content) = (self.stream.outbox.sent().total(), self.stream.outbox.content());
-        let (until, cancel) = (state.began + self.converge.timeout(), self.cancel.clone());
-        let (source, migration) = (self.source.clone(), self.migration_id());
+        let link = self.stream.outbox.sent().total();
+        let content = self.stream.outbox.content();
+        let until = state.began + self.converge.timeout();
+        let cancel = self.cancel.clone();
+        let source = self.source.clone();
+        let migration = self.migration_id();
         let should_continue =
             || Instant::now() < until && !cancel.is_cancelled() && !is_urgent(&source, migration);
         if self.engine.needs_round() {

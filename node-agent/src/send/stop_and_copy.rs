@@ -37,7 +37,8 @@ pub(super) async fn send_final_state(
     stream: &MigrationStream,
     mut dumped: CompletedDump,
 ) -> Result<MigrationStats> {
-    let (began_us, started) = (unix_us(), Instant::now());
+    let began_us = unix_us();
+    let started = Instant::now();
     let id = &candidate.member.instance;
     if are_flows_stale(&dumped) {
         dumped.flows = external_flows(source, candidate);
@@ -55,7 +56,8 @@ pub(super) async fn send_final_state(
     let frozen_us = stream.target_time(dumped.frozen_us);
     let metadata = TaskMetadata { frozen_us, health, flows, secondary_containers, totals };
     let dumps = dump_archives(candidate, dumped.processes.engine);
-    let (outbox, with_checksums) = (stream.outbox.clone(), candidate.spec.checksums);
+    let outbox = stream.outbox.clone();
+    let with_checksums = candidate.spec.checksums;
     let send_rest = move |machine: &Machine| {
         let mut writer = outbox.archive(Archive::Metadata.to_string());
         serde_json::to_writer(&mut writer, &metadata)?;
@@ -128,7 +130,8 @@ fn dump_archives(candidate: &DumpCandidate, engine: MigrationEngine) -> Vec<(Arc
 /// target.
 fn sidecar_metadata(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<String, SidecarMetadata>> {
     let entry = |member: InstanceContainer| {
-        let (health, finished) = (load_health(machine, &member), member.finished(machine));
+        let health = load_health(machine, &member);
+        let finished = member.finished(machine);
         (member.name, SidecarMetadata { health, finished })
     };
     Ok(list_containers(machine, id)?.into_iter().skip(1).map(entry).collect())
@@ -136,8 +139,8 @@ fn sidecar_metadata(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<Strin
 
 /// Reads the frozen containers' counters in the background. A migration doesn't fail for their sake.
 fn final_totals(machine: &Machine, candidate: &DumpCandidate) -> JoinHandle<BTreeMap<u32, Totals>> {
-    let (machine, members): (_, Vec<_>) =
-        (machine.clone(), candidate.all().map(|one| one.member.clone()).collect());
+    let machine = machine.clone();
+    let members: Vec<_> = candidate.all().map(|one| one.member.clone()).collect();
     tokio::task::spawn_blocking(move || {
         let links = Links::read();
         members

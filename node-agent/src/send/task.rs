@@ -242,7 +242,8 @@ impl DumpCandidate {
         id: &InstanceId,
         params: MigrationParams,
     ) -> Result<TaskDemand> {
-        let (disk_bytes, criu) = (disk_bytes(machine, id)?, &machine.about.capabilities.criu);
+        let disk_bytes = disk_bytes(machine, id)?;
+        let criu = &machine.about.capabilities.criu;
         let needs = TargetRequirements::of(&self.report, &self.spec.mounts, disk_bytes, criu);
         let memory_bytes = needs.memory_bytes.saturating_add(self.files.tmpfs_bytes);
         let needs = TargetRequirements {
@@ -335,8 +336,8 @@ impl DumpCandidate {
 
     /// Returns all source-side blockers that prevent migrating the task.
     pub(crate) fn blockers(&self, machine: &Machine, params: MigrationParams) -> Result<Vec<Blocker>> {
-        let (needed, available) =
-            (checkpoint_bytes(&self.report, params.dirty_tracking), dump_free_bytes(machine)?);
+        let needed = checkpoint_bytes(&self.report, params.dirty_tracking);
+        let available = dump_free_bytes(machine)?;
         let no_space = (needed > available).then_some(Blocker::SourceRunDirFull { needed, available });
         Ok(self.report.blockers.iter().cloned().chain(no_space).collect())
     }

@@ -149,7 +149,8 @@ impl CheckpointJob<'_> {
         stats: CheckpointStats,
         at_ms: u64,
     ) -> Result<(CheckpointFile, CheckpointStats)> {
-        let (path, name) = (path.to_owned(), self.assigned.checkpoint.clone());
+        let path = path.to_owned();
+        let name = self.assigned.checkpoint.clone();
         self.source.machine.failpoint("checkpoint-written").await?;
         let finish = move |store: &CheckpointStore| {
             writer.finish(&CheckpointTrailer { at_ms, stats })?;

@@ -70,7 +70,8 @@ impl FileSender {
     /// timestamps only. Also returns how much was read since the last scan.
     pub(super) fn scan(&mut self) -> Result<FileMeasurement> {
         let started = Instant::now();
-        let (mut files, mut read) = (FileMeasurement::default(), FileReadStats::default());
+        let mut files = FileMeasurement::default();
+        let mut read = FileReadStats::default();
         for (archive, tree) in &mut self.trees {
             let pending = tree.pending().with_context(|| format!("failed to scan archive `{archive}`"))?;
             // Saturate, because a sparse file can have any apparent size.
@@ -148,7 +149,8 @@ impl FileSender {
         freezing: Option<FreezingVolumes>,
         dumped: &Receiver<()>,
     ) -> Result<SentFiles> {
-        let (began_us, started) = (unix_us(), Instant::now());
+        let began_us = unix_us();
+        let started = Instant::now();
         if freezing.is_none() {
             // Flush first, so that little remains once the volumes are frozen.
             self.volumes.pending()?;
@@ -157,7 +159,8 @@ impl FileSender {
         for container in &self.containers {
             if let Err(error) = container.flush_output() {
                 // Not fatal: with a full disk, the log would lose lines without a migration too.
-                let (instance, error) = (container.instance(), anyhow::Error::from(error));
+                let instance = container.instance();
+                let error = anyhow::Error::from(error);
                 tracing::warn!(%instance, "failed to flush container output to the log: {error:#}");
             }
         }

@@ -218,7 +218,8 @@ impl Volume {
     /// Checksums the volume's disk image once it stops changing. ext4 discards freed blocks even while the
     /// filesystem is frozen, so these discards are sent to the migration's target until they stop.
     fn checksums(&mut self, outbox: &Outbox, frozen: &VolumeFreezeGuard) -> Result<Checksums> {
-        let (label, started) = (self.archive.label(), Instant::now());
+        let label = self.archive.label();
+        let started = Instant::now();
         loop {
             if self.source.is_unchanged()? {
                 let sums = Checksums::of_image(&label, &self.image, &[]);

@@ -124,7 +124,8 @@ fn adopt(checkpoints: &Checkpoints, path: &Path, name: &CheckpointName) -> Resul
     let mut chain = CheckpointChain::open(&[path.to_owned()])?;
     ensure!(chain.header().subject.base.is_none(), "the checkpoint is incremental and its base is missing");
     chain.replay(&mut |_| Ok(()))?;
-    let (header, trailer) = (chain.header().clone(), *chain.trailer());
+    let header = chain.header().clone();
+    let trailer = *chain.trailer();
     let file = describe(path, trailer.at_ms)?;
     // Protect the checkpoint before adding it to the store, or it would be garbage-collected as unassigned.
     checkpoints.expected.insert(name.clone());

@@ -49,13 +49,15 @@ pub(super) async fn exec(
         return Err(chosen.precondition_error("is about to migrate; try again in a moment"));
     }
     let container = chosen.running(&agent).await?;
-    let (order, deadlines, id) =
-        (runtime_request(&start), agent.source.execs.clone(), chosen.task.instance());
+    let order = runtime_request(&start);
+    let deadlines = agent.source.execs.clone();
+    let id = chosen.task.instance();
     let begun = spawn_limited(move || container.exec(&agent.machine.runtime, &order)).await;
     let mut exec = begun.map_err(rpc::internal)?.map_err(refused)?;
     let stdio = exec.take_stdio().ok_or_else(|| Status::internal("exec session has no stdio"))?;
     let (responses, receiver) = mpsc::channel(16);
-    let (ends, control) = (CommandIo::of(stdio, start.stdin)?, async_fd(exec.as_fd().try_clone_to_owned()?)?);
+    let ends = CommandIo::of(stdio, start.stdin)?;
+    let control = async_fd(exec.as_fd().try_clone_to_owned()?)?;
     let input = tokio::spawn(feed(requests, ends.input, ends.terminal));
     tokio::spawn(async move {
         let evicted = deadlines.expired(&id, |left| warn_of_migration(&responses, start.tty, left));

@@ -63,7 +63,8 @@ fn import_archive(
     reader: impl Read,
     reference: Option<ImageReference>,
 ) -> Result<Vec<ImportedImage>> {
-    let (machine, store) = (&images.machine, &images.machine.images);
+    let machine = &images.machine;
+    let store = &images.machine.images;
     // Spool the archive to a file, because it may have to be read twice.
     let mut archive = tempfile::tempfile_in(&machine.config.data_dir)
         .context("failed to create a temporary file for the archive")?;

@@ -38,7 +38,8 @@ pub(super) async fn logs(
     let task: TaskId = request.task.parse().map_err(rpc::invalid_argument)?;
     let id = instance(&agent, &task)?;
     let member = super::find_container(&agent, &id, &request.container)?;
-    let (present, previous) = (log_dir(&agent.machine, &member), previous_log_dir(&agent.machine, &member));
+    let present = log_dir(&agent.machine, &member);
+    let previous = previous_log_dir(&agent.machine, &member);
     if request.previous && !previous.is_dir() {
         return Err(Status::not_found(format!("task {task} has no previous container on this node")));
     }
@@ -167,7 +168,8 @@ mod tests {
         write(dir.path(), 0, 1..9);
         let (answer, mut responses) = mpsc::channel(8);
         send(dir.path().into(), request, &answer, || false).await.unwrap();
-        let (mut text, mut read) = (String::new(), None);
+        let mut text = String::new();
+        let mut read = None;
         while let Ok(response) = responses.try_recv() {
             let response = response.unwrap();
             response.lines.iter().for_each(|line| text += &String::from_utf8_lossy(&line.text));
@@ -193,7 +195,8 @@ mod tests {
     async fn request_ends_although_the_log_grows_faster_than_it_is_read() {
         let dir = tempfile::tempdir().unwrap();
         let mut end = write(dir.path(), 0, 0..1000);
-        let ((answer, mut responses), path) = (mpsc::channel(1), dir.path().to_owned());
+        let (answer, mut responses) = mpsc::channel(1);
+        let path = dir.path().to_owned();
         tokio::spawn(async move { send(path, &LogsRequest::default(), &answer, || true).await });
         let mut lines = 0;
         while let Some(response) = responses.recv().await {
@@ -210,7 +213,8 @@ mod tests {
         write(dir.path(), 0, 1..2);
         let follow = |_| {
             let (answer, responses) = mpsc::channel(2);
-            let (dir, request) = (dir.path().to_owned(), LogsRequest { follow: true, ..Default::default() });
+            let dir = dir.path().to_owned();
+            let request = LogsRequest { follow: true, ..Default::default() };
             tokio::spawn(async move { send(dir, &request, &answer, || true).await });
             responses
         };

@@ -65,7 +65,8 @@ fn ensure_started(
     command: &str,
     node: &str,
 ) -> Result<Option<Outcome>> {
-    let (base, lock) = (dir.join(format!("{job}-{attempt}")), dir.join("lock"));
+    let base = dir.join(format!("{job}-{attempt}"));
+    let lock = dir.join("lock");
     let [log, status] = ["log", "status"].map(|kind| base.with_extension(kind));
     let lock = File::create(&lock).failed_to("create", &lock)?;
     if lock.try_lock().is_err() {

@@ -77,9 +77,11 @@ impl NodeImageService for AgentService {
 
     async fn export(&self, request: Request<wire::StoredImage>) -> RpcResult<Self::ExportStream> {
         require_scheduler(&request)?;
-        let (store, wanted) = (self.machine.images.clone(), request.into_inner());
+        let store = self.machine.images.clone();
+        let wanted = request.into_inner();
         Ok(Response::new(stream_from_thread(rpc::internal, move |to| {
-            let (image, reference) = (store.image(&wanted.digest.parse()?)?, wanted.reference.parse()?);
+            let image = store.image(&wanted.digest.parse()?)?;
+            let reference = wanted.reference.parse()?;
             Ok(store.save(&image, &reference, &mut chunk_writer(to, |data| Ok(v1::Chunk { data })))?)
         })))
     }
@@ -103,8 +105,8 @@ fn tag(machine: &Machine, image: wire::StoredImage) -> Result<wire::StoredImage>
 fn inspect(machine: &Machine, known: &wire::StoredImage) -> Result<wire::ImageDocuments> {
     let image = machine.images.image(&known.digest.parse()?)?;
     let read = |digest| std::fs::read(machine.images.blob_path(digest)).map(Into::into);
-    let (manifest, configuration) =
-        (read(image.platform_manifest_digest())?, read(&image.config_blob.digest)?);
+    let manifest = read(image.platform_manifest_digest())?;
+    let configuration = read(&image.config_blob.digest)?;
     Ok(wire::ImageDocuments { manifest, configuration })
 }
 

@@ -111,7 +111,8 @@ pub(crate) async fn run_reconciler(images: Images) {
         for image in wanted.into_iter().filter(|image| !is_listed(&images, image)) {
             if let Err(error) = ensure(&images, &image).await {
                 tracing::warn!(image = image.reference, "failed to fetch image: {error:#}");
-                (needs_retry, needs_gc) = (true, true);
+                needs_retry = true;
+                needs_gc = true;
             }
         }
         for image in surplus.iter().filter(|image| is_surplus(&images, image)) {
@@ -173,7 +174,8 @@ pub(crate) async fn layers(
         let name = dray_model::image::name(name);
         format!("image {name} not found on any node: run `clusterctl image pull {name}`, or import it again with `clusterctl image import FILE --name {name}`")
     })?;
-    let (digest, name) = (ensure(images, image).await?, image.reference.clone());
+    let digest = ensure(images, image).await?;
+    let name = image.reference.clone();
     let unpack = move |machine: &Machine| {
         let layers = machine.images.stack(&machine.images.image(&digest)?, &machine.limits.image);
         layers.with_context(|| format!("failed to unpack image {name}"))
@@ -233,7 +235,8 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
 /// Whether this node has the container image. If it is stored only under another name, it is also tagged with
 /// `reference` pinned to `digest`. Only imports create names without a digest.
 async fn is_present(images: &Images, reference: &ImageReference, digest: &Digest) -> Result<bool> {
-    let (pinned, wanted) = (reference.pinned(digest), digest.clone());
+    let pinned = reference.pinned(digest);
+    let wanted = digest.clone();
     let tag = move |machine: &Machine| {
         let known = machine.images.list()?.iter().any(|(name, digest)| name.pinned(digest) == pinned);
         Ok((known, !known && machine.images.tag(&pinned, &wanted)?))
@@ -258,7 +261,8 @@ fn is_surplus(images: &Images, image: &ImageAssignment) -> bool {
 /// Removes a name from a container image. [`collect_garbage`] deletes the files once no named image
 /// references them.
 async fn untag(images: &Images, image: &ImageAssignment) -> Result<()> {
-    let (reference, digest) = (image.reference.parse()?, image.digest.parse()?);
+    let reference = image.reference.parse()?;
+    let digest = image.digest.parse()?;
     images.machine.blocking(move |machine| Ok(machine.images.remove(&reference, &digest)?)).await?;
     refresh(images).await;
     Ok(())

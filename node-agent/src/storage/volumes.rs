@@ -39,7 +39,8 @@ pub(crate) struct VolumeService {
 
 impl VolumeService {
     pub(crate) fn new(machine: &Machine, node: &NodeHandle) -> VolumeService {
-        let (machine, node) = (machine.clone(), node.clone());
+        let machine = machine.clone();
+        let node = node.clone();
         let (discarded, replicated, disk_pressure) = Default::default();
         VolumeService { machine, node, discarded, replicated, disk_pressure }
     }

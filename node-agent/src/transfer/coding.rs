@@ -131,7 +131,8 @@ pub(crate) fn runs(ranges: &Ranges) -> Vec<PageRun> {
     // A run's page count is 32 bits, which covers 16 TiB.
     let most = u64::from(u32::MAX);
     let parts = ranges.iter().flat_map(|span| {
-        let (first, end) = (span.start / PAGE_BYTES, span.end / PAGE_BYTES);
+        let first = span.start / PAGE_BYTES;
+        let end = span.end / PAGE_BYTES;
         (0..(end - first).div_ceil(most)).map(move |part| {
             let begins = first + part * most;
             PageRun { first: begins, count: u32::try_from(end - begins).unwrap_or(u32::MAX) }

@@ -246,7 +246,8 @@ fn spawn_encoder(
 ) -> (mpsc::Sender<OutboxItem>, impl Stream<Item = MigrateRequest> + use<>) {
     let (items, queue) = mpsc::channel(ENCODER_QUEUE_CAPACITY);
     let (messages, stream) = mpsc::channel(STREAM_QUEUE_CAPACITY);
-    let (memory, archives) = (choice.clone(), choice);
+    let memory = choice.clone();
+    let archives = choice;
     let counters = sent.clone();
     let encoder =
         Encoder { messages, counters, bytes: 0, memory, archives, window: BandwidthWindow::start() };
@@ -352,7 +353,9 @@ impl BandwidthWindow {
         if self.bytes < SAMPLE_BYTES {
             return None;
         }
-        let (bytes, waited, took) = (self.bytes, self.waited, self.began.elapsed());
+        let bytes = self.bytes;
+        let waited = self.waited;
+        let took = self.began.elapsed();
         *self = BandwidthWindow::start();
         (waited > took / 2).then_some((bytes, took))
     }
@@ -451,7 +454,8 @@ mod tests {
     async fn slow_link_compresses_archives() {
         let (messages, mut stream) = mpsc::channel(STREAM_QUEUE_CAPACITY);
         let slow = AdaptiveCompression::with_link_rate(Some(1000));
-        let (memory, archives) = (slow.clone(), slow);
+        let memory = slow.clone();
+        let archives = slow;
         let counters = Arc::new(Counters::default());
         let mut encoder =
             Encoder { messages, counters, bytes: 0, memory, archives, window: BandwidthWindow::start() };
@@ -518,7 +522,8 @@ mod tests {
     #[tokio::test]
     async fn lifting_limit_affects_only_own_stream() {
         let node = Pacer::for_node(Some(1_000_000));
-        let (pacer, other) = (node.limited(Some(1000)), node.limited(None));
+        let pacer = node.limited(Some(1000));
+        let other = node.limited(None);
         let first = MigrateRequest { message: Some(Message::Failure("first".into())) };
         let (outbox, _messages) =
             Outbox::new(first, pacer.clone(), AdaptiveCompression::default(), &CancellationToken::new());

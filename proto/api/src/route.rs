@@ -303,7 +303,8 @@ mod tests {
             let request = route.request(&captures, query, body).ok()?;
             Some(serde_json::to_string(&crate::json::Json::from(request)).unwrap())
         };
-        let (short, full) = (r#"{"metadata":{"name":"pw"}}"#, r#"{"metadata":{"name":"pw.shop"}}"#);
+        let short = r#"{"metadata":{"name":"pw"}}"#;
+        let full = r#"{"metadata":{"name":"pw.shop"}}"#;
         for (verb, rest, query, body, wanted) in [
             ("GET", "workloads/db", "", "", r#""name":"db.shop""#),
             ("DELETE", "volumes/db-0/data.1", "", "", r#""name":"db-0.shop/data.1""#),

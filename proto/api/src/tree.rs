@@ -213,7 +213,8 @@ fn scalar(text: &str, style: ScalarStyle) -> Value {
 /// Pairs up a mapping's alternating keys and values. Its own keys override those that `<<` merges in. Duplicate
 /// keys are kept, so that the reader can report them with their path.
 fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>, Problem> {
-    let (mut entries, mut inherited) = (Vec::new(), Vec::new());
+    let mut entries = Vec::new();
+    let mut inherited = Vec::new();
     let mut children = children.into_iter();
     while let (Some(key), Some(value)) = (children.next(), children.next()) {
         match key.value {

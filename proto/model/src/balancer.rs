@@ -89,7 +89,8 @@ impl FromStr for QuietHours {
         let (period, time_zone) = text.split_once(' ').unwrap_or((text, "UTC"));
         let minute = |time: &str| {
             let (hour, minute) = time.split_once(':')?;
-            let (hour, minute) = (hour.parse::<u32>().ok()?, minute.parse::<u32>().ok()?);
+            let hour = hour.parse::<u32>().ok()?;
+            let minute = minute.parse::<u32>().ok()?;
             (hour < 24 && minute < 60).then(|| hour * 60 + minute)
         };
         let period = period.split_once('-').and_then(|(from, to)| Some((minute(from)?, minute(to)?)));
@@ -173,18 +174,22 @@ impl MigrationHistory {
 
     /// Records that a migration was requested.
     pub fn record_request(&mut self, now_ms: u64) {
-        (self.recent_millis, self.at_ms) = ((self.recent_millis(now_ms) + 1000).min(16_000), now_ms);
+        self.recent_millis = (self.recent_millis(now_ms) + 1000).min(16_000);
+        self.at_ms = now_ms;
     }
 
     /// Records that a migration was aborted.
     pub fn record_failure(&mut self, now_ms: u64) {
-        (self.recent_millis, self.at_ms) = (self.recent_millis(now_ms), now_ms);
+        self.recent_millis = self.recent_millis(now_ms);
+        self.at_ms = now_ms;
         self.failures = self.failures.saturating_add(1);
     }
 
     /// Records that a migration succeeded.
     pub fn record_success(&mut self, freeze_ms: u64) {
-        (self.freeze_ms, self.failures, self.faults) = (freeze_ms.min(FREEZE_MAX_MS), 0, 0);
+        self.freeze_ms = freeze_ms.min(FREEZE_MAX_MS);
+        self.failures = 0;
+        self.faults = 0;
     }
 }
 

@@ -154,7 +154,8 @@ mod tests {
 
     #[test]
     fn larger_xsave_area_needs_xsavec_or_level_2() {
-        let (mut haswell, new) = (cpu("fpu xsave", 832), cpu("fpu xsave xsavec", 2432));
+        let mut haswell = cpu("fpu xsave", 832);
+        let new = cpu("fpu xsave xsavec", 2432);
         check(&cpu("fpu xsave xsavec", 832), &new, &[]);
         haswell.limit_to(Some(CpuBaseline::V3));
         check(&haswell, &new, &["832 bytes of saved registers"]);

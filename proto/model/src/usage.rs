@@ -84,7 +84,8 @@ impl NodeUsage {
         let sum = |of: fn(&TaskUsage) -> u64| {
             self.tasks.values().map(of).fold(of(&self.other), u64::saturating_add)
         };
-        let (cpu_millis, working_set_bytes) = (sum(|one| one.cpu_millis), sum(|one| one.working_set_bytes));
+        let cpu_millis = sum(|one| one.cpu_millis);
+        let working_set_bytes = sum(|one| one.working_set_bytes);
         TaskUsage {
             cpu_millis,
             working_set_bytes,
@@ -197,7 +198,8 @@ impl UsageHistory {
             self.growth_bytes_per_s = grown.saturating_mul(1000) / elapsed_ms.max(1000);
         }
         if usage.working_set_bytes >= self.peak_bytes || now_ms.saturating_sub(self.peak_at_ms) > HISTORY_MS {
-            (self.peak_bytes, self.peak_at_ms) = (usage.working_set_bytes, now_ms);
+            self.peak_bytes = usage.working_set_bytes;
+            self.peak_at_ms = now_ms;
         }
         (self.at_ms, self.span_ms, self.last) = (now_ms, (self.span_ms + elapsed_ms).min(HISTORY_MS), usage);
     }
@@ -206,9 +208,12 @@ impl UsageHistory {
     /// filled with the mean.
     pub fn series(&self, now_ms: u64) -> DemandSeries {
         let known = self.known_slots();
-        let (mean_cores, missed) = (mean(known), slots_between(self.at_ms.saturating_sub(1), now_ms));
-        let (mut series, count) = ([mean_cores; SAMPLES], known.len().min(COARSE_SLOTS - missed));
-        (series[0], series[1]) = (self.half_minute(0), self.half_minute(1));
+        let mean_cores = mean(known);
+        let missed = slots_between(self.at_ms.saturating_sub(1), now_ms);
+        let mut series = [mean_cores; SAMPLES];
+        let count = known.len().min(COARSE_SLOTS - missed);
+        series[0] = self.half_minute(0);
+        series[1] = self.half_minute(1);
         series[2..][..missed].fill(known[0]);
         series[2 + missed..][..count].copy_from_slice(&known[..count]);
         series
@@ -219,7 +224,8 @@ impl UsageHistory {
     fn half_minute(&self, nth: usize) -> f32 {
         // The remainder of the current bucket is filled in from the previous bucket; see `fill`.
         let ahead = (self.at_ms.next_multiple_of(FINE_SLOT_MS) - self.at_ms) as f32 / FINE_SLOT_MS as f32;
-        let (slots, overlap) = (&self.fine[3 * nth..], self.fine[if nth == 0 { 1 } else { 3 }]);
+        let slots = &self.fine[3 * nth..];
+        let overlap = self.fine[if nth == 0 { 1 } else { 3 }];
         ((slots[0] + slots[1] + slots[2] + ahead * (slots[3] - overlap)) / 3.0).max(0.0)
     }
 

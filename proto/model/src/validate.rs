@@ -236,7 +236,8 @@ fn check_template(root: &mut Violations<'_>, template: &Template) {
     multi_container::check_containers(root, template);
     let found = &mut root.within("spec.template");
     found.check_duration("terminationGracePeriod", template.termination_grace_period, Duration::ZERO..=HOUR);
-    let (restart, least) = (&template.restart, Duration::from_millis(10));
+    let restart = &template.restart;
+    let least = Duration::from_millis(10);
     found.check_duration("restart.backoff", restart.backoff, least..=HOUR);
     found.check_duration("restart.backoffMax", restart.backoff_max, restart.backoff.max(least)..=HOUR);
     if let Some(signal) = &template.stop_signal {
@@ -367,7 +368,8 @@ fn check_env(found: &mut Violations<'_>, container: &Container) {
 }
 
 fn check_ports(found: &mut Violations<'_>, container: &Container) {
-    let (mut listening, mut published) = (BTreeSet::new(), BTreeSet::new());
+    let mut listening = BTreeSet::new();
+    let mut published = BTreeSet::new();
     for (i, port) in container.ports.iter().enumerate() {
         let mut found = found.within(format_args!("ports[{i}]"));
         let numbers = [("port", Some(port.port), &mut listening), ("publish", port.publish, &mut published)];
@@ -390,7 +392,8 @@ fn check_resources(found: &mut Violations<'_>, container: &Container) {
     let resources = &container.resources;
     check_quantities(&mut found.within("requests"), resources.requests);
     check_quantities(&mut found.within("limits"), resources.limits);
-    let (asked, most) = (ResourceAmounts::from(resources.requests), ResourceAmounts::from(resources.limits));
+    let asked = ResourceAmounts::from(resources.requests);
+    let most = ResourceAmounts::from(resources.limits);
     for (name, asked, most) in [
         ("cpu", asked.cpu_millis, most.cpu_millis),
         ("memory", asked.memory_bytes, most.memory_bytes),

@@ -161,8 +161,10 @@ fn volume_action_to_wire((dir, assignment): (VolumeDir, VolumeAction)) -> intern
             idle,
             unused_size_bytes,
         } => {
-            let (node, to, replica_dir, group) =
-                (node.into(), to.to_string(), replica_dir.into(), group.into());
+            let node = node.into();
+            let to = to.to_string();
+            let replica_dir = replica_dir.into();
+            let group = group.into();
             Action::Send(internal::SendReplica {
                 node,
                 to,

@@ -160,7 +160,8 @@ impl TryFrom<internal::Service> for Service {
 
 impl From<Port> for internal::ServicePort {
     fn from(Port { name, port, protocol, publish }: Port) -> Self {
-        let (protocol, publish) = (wire::Protocol::from(protocol).into(), publish.unwrap_or_default().into());
+        let protocol = wire::Protocol::from(protocol).into();
+        let publish = publish.unwrap_or_default().into();
         internal::ServicePort { name, port: port.into(), protocol, publish }
     }
 }
@@ -191,7 +192,8 @@ mod tests {
 
     #[test]
     fn endpoint_messages_round_trip() {
-        let (task, node) = (Ipv4Addr::new(10, 88, 1, 1), Ipv4Addr::new(10, 77, 0, 2));
+        let task = Ipv4Addr::new(10, 88, 1, 1);
+        let node = Ipv4Addr::new(10, 77, 0, 2);
         let gone = Ipv4Addr::new(10, 88, 1, 2);
         let service = Service {
             address: Some(Ipv4Addr::new(10, 89, 0, 2)),

@@ -162,7 +162,8 @@ impl TryFrom<wire::MigrationStep> for MigrationStep {
     type Error = ValidationError;
     fn try_from(step: wire::MigrationStep) -> Result<Self, ValidationError> {
         let wire::MigrationStep { side, name, started_at, duration } = step;
-        let (started_us, took_us) = (started_at.us(), duration.us());
+        let started_us = started_at.us();
+        let took_us = duration.us();
         Ok(MigrationStep { side: enumerated::<wire::Side, _>(side, "side")?, name, started_us, took_us })
     }
 }

@@ -131,7 +131,8 @@ mod tests {
 
     #[test]
     fn roll_call_waits_for_all_ready_nodes() {
-        let (state, mut admission) = (two_nodes(), Admission::new(LEASE_MS));
+        let state = two_nodes();
+        let mut admission = Admission::new(LEASE_MS);
         observe(&mut admission, true, 0..200);
         admission.record_response(2, &"node-1".parse().unwrap());
         admission.record_response(3, &"node-2".parse().unwrap());
@@ -142,7 +143,8 @@ mod tests {
 
     #[test]
     fn roll_call_expires_and_is_skipped_on_failover() {
-        let (state, mut admission) = (two_nodes(), Admission::new(LEASE_MS));
+        let state = two_nodes();
+        let mut admission = Admission::new(LEASE_MS);
         observe(&mut admission, true, 0..1_000);
         assert!(!admission.is_open(&state, 2));
         observe(&mut admission, true, 1_000..1_100);

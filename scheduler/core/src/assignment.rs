@@ -147,7 +147,8 @@ fn volumes(state: &State, node: &NodeName) -> BTreeMap<VolumeDir, VolumeAction> 
 
         let copy = volume.replica.as_ref()?;
         if copy.node == *node {
-            let (from, size_bytes) = (volume.node.clone(), volume.size_bytes);
+            let from = volume.node.clone();
+            let size_bytes = volume.size_bytes;
             return Some((copy.dir.clone(), VolumeAction::Keep { from, size_bytes }));
         }
         let to = state.node(&copy.node).filter(|_| volume.node == *node)?.info.peer_address;
@@ -217,7 +218,8 @@ fn migration_assignment(
         Side::Source => &migration.target,
         Side::Target => &migration.source,
     };
-    let (task, peer) = (state.task(&migration.task)?, state.node(peer)?);
+    let task = state.task(&migration.task)?;
+    let peer = state.node(peer)?;
     let spec = &state.workload(&task.id.workload)?.spec;
     let incoming = Task { desired: DesiredState::Run, restore: None, ..task.clone() };
     let incoming = task_assignment(state, node, &incoming, migration.epoch.next(), spec.node_loss())?;
@@ -304,7 +306,8 @@ fn images(state: &State, node: &NodeName) -> BTreeMap<String, ImageAssignment> {
 /// it. Different nodes get different sources, to spread the load.
 fn image_assignment(state: &State, here: &NodeName, image: &Image) -> ImageAssignment {
     let holders = if image.holders.contains(here) { Vec::new() } else { holders(state, here, image) };
-    let (reference, digest) = (image.reference.clone(), image.digest.clone());
+    let reference = image.reference.clone();
+    let digest = image.digest.clone();
     ImageAssignment { reference, digest, holders, unused: false }
 }
 

@@ -140,7 +140,8 @@ pub fn to_start<'a>(active: &'a [Backup], running: &[&'a Backup], now_ms: u64) -
 /// Returns the operation that records an attempt, and forgets the tasks that are no longer selected. Only the first
 /// of several failures is an event.
 pub fn record(state: &State, backup: &Backup, result: BackupResult) -> Option<Op> {
-    let (object, task) = (state.objects().get(&backup.schedule)?, backup.task.to_string());
+    let object = state.objects().get(&backup.schedule)?;
+    let task = backup.task.to_string();
     let selected = of_schedule(state, object);
     selected.iter().find(|current| current.inputs == backup.inputs)?;
     let mut entries: BTreeMap<_, _> = object.status.keys().map(|task| (task.clone(), None)).collect();
@@ -232,7 +233,8 @@ mod tests {
             (&failed, 106, true, "Failed"),
             (&changed, 102, true, "Pending"),
         ] {
-            let (all, now_ms) = (std::slice::from_ref(backup), minute * MINUTE);
+            let all = std::slice::from_ref(backup);
+            let now_ms = minute * MINUTE;
             let found = (!to_start(all, &[], now_ms).is_empty(), condition(&fine.spec, all, now_ms).reason);
             assert_eq!(found, (is_due, reason), "minute {minute}");
         }
@@ -245,7 +247,8 @@ mod tests {
             [(None, None, None), (None, Some(24), Some(24)), (Some(30), Some(24), Some(30))]
         {
             let mut hourly = backup("db-0", "/a");
-            (hourly.spec.keep_last, hourly.spec.keep_within) = (last, hours.map(Duration::from_hours));
+            hourly.spec.keep_last = last;
+            hourly.spec.keep_within = hours.map(Duration::from_hours);
             assert_eq!(hourly.keep_last(), wanted);
         }
     }
@@ -271,8 +274,8 @@ mod tests {
 
     #[test]
     fn schedule_holds_its_secret_and_status_keeps_its_etag() {
-        let (mut state, Backup { schedule: key, spec, secret: id, last, .. }) =
-            (cluster(1), backup("db-0", "/a"));
+        let mut state = cluster(1);
+        let Backup { schedule: key, spec, secret: id, last, .. } = backup("db-0", "/a");
         let spec = ObjectSpec::BackupSchedule(spec);
         let put =
             Op::PutObject(ObjectDefinition { name: "hourly".into(), labels: Labels::new(), spec }.into());
@@ -283,7 +286,8 @@ mod tests {
         run(&mut state, put).unwrap();
         assert!(matches!(run(&mut state, Op::DeleteSecret { id }), Err(Refusal::SecretInUse { .. })));
 
-        let (etag, created_ms) = (state.etag(&Change::Object(key.clone())), state.objects()[&key].created_ms);
+        let etag = state.etag(&Change::Object(key.clone()));
+        let created_ms = state.objects()[&key].created_ms;
         let status = |created_ms| {
             let entries = [("db-0".into(), Some(StatusEntry::Backup(last.clone())))].into();
             Op::RecordStatus(StatusUpdate { key: key.clone(), created_ms, entries, event: None }.into())

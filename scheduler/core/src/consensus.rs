@@ -112,7 +112,9 @@ impl RaftReplica {
         raft.validate()?;
         let mut raw = RawNode::new(&raft, log, logger)?;
         enforce_timeout(&mut raw, config.seed);
-        let (proposals, confirmed, reads) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let proposals = BTreeMap::new();
+        let confirmed = Vec::new();
+        let reads = Vec::new();
         Ok(RaftReplica {
             raw,
             state,
@@ -290,7 +292,8 @@ impl RaftReplica {
     /// The proposal was rejected. Nothing is changed.
     pub fn propose(&mut self, command: &Command) -> Result<Ticket, SubmitError> {
         self.check_leader()?;
-        let (needs, current) = (command.op.min_version(), self.state.cluster_version());
+        let needs = command.op.min_version();
+        let current = self.state.cluster_version();
         if needs > current {
             return Err(SubmitError::VersionTooLow { needs, current });
         }
@@ -440,7 +443,8 @@ impl RaftReplica {
             if let Op::ChangeMembership(change) = &command.op {
                 self.conf_changes.push(membership::conf_change(self.state.members(), change.id()));
             }
-            let (changes, affected) = (outcome.changes, outcome.affected);
+            let changes = outcome.changes;
+            let affected = outcome.affected;
             effects.applied.push(AppliedEntry { index, clock_ms: self.state.clock_ms(), changes, affected });
             self.respond(entry, outcome.result, effects);
         }

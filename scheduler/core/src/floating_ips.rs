@@ -31,7 +31,8 @@ pub(crate) fn choose(
     spec: &WorkloadSpec,
 ) -> Result<Option<FloatingIp>, String> {
     let Some(request) = &spec.floating_ip else { return Ok(None) };
-    let (candidates, holders) = (candidates(state, &task.workload, request)?, holders(state));
+    let candidates = candidates(state, &task.workload, request)?;
+    let holders = holders(state);
     if let Some(own) = candidates.iter().find(|ip| holders.get(&ip.address) == Some(&task)) {
         return Ok(Some(*own));
     }
@@ -191,7 +192,8 @@ mod tests {
     fn auto_prefers_a_pool_with_a_schedulable_node() {
         let mut state = State::new("10.88.0.0/16".parse().unwrap());
         for net in [1, 2] {
-            let (mut info, address) = (node_info(net, 1024), Ipv4Addr::new(192, 168, net, 50));
+            let mut info = node_info(net, 1024);
+            let address = Ipv4Addr::new(192, 168, net, 50);
             let own: Ipv4Net = format!("192.168.{net}.1/24").parse().unwrap();
             info.capabilities.addresses = vec![own];
             let name = format!("node-{net}").parse().unwrap();

@@ -194,13 +194,16 @@ mod tests {
     #[test]
     fn section_is_not_kept_once_its_workload_is_gone() {
         let mut state = cluster(1);
-        let (node, reference, digest) = ("node-1".parse().unwrap(), "web:1".into(), "sha256:a".into());
+        let node = "node-1".parse().unwrap();
+        let reference = "web:1".into();
+        let digest = "sha256:a".into();
         run(
             &mut state,
             Op::ImportImage(ImportedImage { node, reference, digest, size_bytes: 1, charge: None }),
         )
         .unwrap();
-        let (name, spec) = ("shop".parse().unwrap(), routed_to(80).into());
+        let name = "shop".parse().unwrap();
+        let spec = routed_to(80).into();
         run(&mut state, Op::ApplyWorkload { name, labels: [].into(), spec }).unwrap();
         let section = Site::all(&state).next().unwrap().render("");
         assert!(caddyfile::has_its_backends(&state, &section));

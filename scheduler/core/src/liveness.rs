@@ -353,8 +353,8 @@ mod tests {
 
     impl Fixture {
         fn new(nodes: u8, elected_ms: u64) -> Fixture {
-            let (state, tracker) =
-                (testing::cluster(nodes), LivenessTracker::new(HeartbeatTiming::default(), elected_ms));
+            let state = testing::cluster(nodes);
+            let tracker = LivenessTracker::new(HeartbeatTiming::default(), elected_ms);
             Fixture { state, tracker }
         }
 
@@ -430,8 +430,8 @@ mod tests {
     fn only_witnesses_count() {
         let mut bench = Fixture::new(2, 0);
         for number in [3, 4] {
-            let (name, info) =
-                (format!("node-{number}").parse().unwrap(), Box::new(testing::node_info(number, 1024)));
+            let name = format!("node-{number}").parse().unwrap();
+            let info = Box::new(testing::node_info(number, 1024));
             testing::run(&mut bench.state, Op::RegisterNode { name, info }).unwrap();
         }
         for node in ["node-3", "node-4"] {

@@ -27,7 +27,8 @@ const MEMORY_WEIGHT: f32 = 4.0;
 const SAMPLE_WEIGHTS: DemandSeries = {
     let mut weights = [0.0; SAMPLES];
     (weights[0], weights[1], weights[2]) = (0.7, 0.15, 0.15);
-    let (mut at, mut sum) = (3, 1.0);
+    let mut at = 3;
+    let mut sum = 1.0;
     while at < SAMPLES {
         weights[at] = 1.0 / (at - 1) as f32;
         sum += weights[at];

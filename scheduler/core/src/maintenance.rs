@@ -132,7 +132,8 @@ fn plan_turn(state: &State, spec: &MaintenanceSpec, name: &NodeName, seen: &Obse
 
 fn quorum_blocker(state: &State, spec: &MaintenanceSpec, node: &Node, seen: &Observation) -> Option<String> {
     let own = scheduler_on(state, node).filter(|_| !spec.allow_outage)?;
-    let (all, left) = (state.members().voters().count(), substitutes(state, own, seen).count());
+    let all = state.members().voters().count();
+    let left = substitutes(state, own, seen).count();
     (2 * left <= all).then(|| {
         format!("without {}, only {left} of {all} schedulers would be up, which is no quorum; fix or add schedulers, or use --allow-outage", node.name)
     })
@@ -177,7 +178,8 @@ pub fn decide(
     seen: &Observation,
     now_ms: u64,
 ) -> Option<MaintenanceAction> {
-    let (attempt, since) = (running.attempt, |ms: u64| Duration::from_millis(now_ms.saturating_sub(ms)));
+    let attempt = running.attempt;
+    let since = |ms: u64| Duration::from_millis(now_ms.saturating_sub(ms));
     // A node that has been removed needs no maintenance.
     let Some(node) = state.node(running.current()?) else {
         return Some(MaintenanceAction::Propose(MaintenanceChange::Advance { attempt }));
@@ -223,7 +225,8 @@ fn successor(state: &State, running: &Maintenance, node: &Node, seen: &Observati
 
 fn status(state: &State, running: &Maintenance, node: &Node, seen: &Observation, now_ms: u64) -> StepStatus {
     let elapsed = Duration::from_millis(now_ms.saturating_sub(running.since_ms));
-    let (name, spec) = (&node.name, &running.spec);
+    let name = &node.name;
+    let spec = &running.spec;
     // Each step after this one may take the machine down.
     let if_safe =
         || quorum_blocker(state, spec, node, seen).map_or_else(|| drained(state, node), StepStatus::Blocked);

@@ -119,7 +119,8 @@ impl Members {
 
     /// Returns the membership after `change`. Repeating any change but a removal has no effect.
     pub(crate) fn with(&self, change: &MembershipChange) -> Result<Members, MembershipError> {
-        let (mut next, id) = (self.clone(), change.id());
+        let mut next = self.clone();
+        let id = change.id();
         let unknown = MembershipError::Unknown { id };
         match change {
             MembershipChange::Add { address, nonce, .. } => {

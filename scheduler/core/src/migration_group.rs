@@ -94,7 +94,8 @@ impl LimitScope<'_> {
 }
 
 fn scopes_of(migration: &Migration) -> [LimitScope<'_>; 3] {
-    let (source, target) = (&migration.source, &migration.target);
+    let source = &migration.source;
+    let target = &migration.target;
     [
         LimitScope::Node(source),
         LimitScope::Node(target),

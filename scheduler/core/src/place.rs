@@ -350,11 +350,13 @@ pub(crate) fn check_selector(selector: &Labels, node: &Node) -> Result<(), Place
 /// The first insufficient resource, with the requested and free amounts.
 pub(crate) fn check_capacity(needs: ResourceAmounts, free: ResourceAmounts) -> Result<(), PlacementBlocker> {
     if needs.memory_bytes > free.memory_bytes {
-        let (needs, free) = (MemoryBytes(needs.memory_bytes), MemoryBytes(free.memory_bytes));
+        let needs = MemoryBytes(needs.memory_bytes);
+        let free = MemoryBytes(free.memory_bytes);
         return Err(PlacementBlocker::Memory { needs, free });
     }
     if needs.cpu_millis > free.cpu_millis {
-        let (needs, free) = (CpuMillis(needs.cpu_millis), CpuMillis(free.cpu_millis));
+        let needs = CpuMillis(needs.cpu_millis);
+        let free = CpuMillis(free.cpu_millis);
         return Err(PlacementBlocker::Cpu { needs, free });
     }
     if needs.disk_bytes > free.disk_bytes {

@@ -601,7 +601,8 @@ mod tests {
     #[test]
     fn clone_shares_tables_but_not_writes() {
         let mut state = cluster(40);
-        let (clone, encoded) = (state.clone(), encode_state(&state).unwrap());
+        let clone = state.clone();
+        let encoded = encode_state(&state).unwrap();
         assert!(clone.nodes().ptr_eq(state.nodes()));
         run(&mut state, Op::Cordon { node: "node-7".parse().unwrap() }).unwrap();
         assert!(clone.nodes() != state.nodes());

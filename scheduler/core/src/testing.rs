@@ -34,7 +34,8 @@ pub(crate) fn node_info(number: u8, memory_mib: u64) -> NodeInfo {
 
 /// Applies an operation as the next log entry.
 pub(crate) fn run(state: &mut State, op: Op) -> Result<Reply, Refusal> {
-    let (index, now_ms) = (state.applied() + 1, state.clock_ms() + 1);
+    let index = state.applied() + 1;
+    let now_ms = state.clock_ms() + 1;
     apply(state, index, &Command::new(now_ms, op)).result
 }
 
@@ -52,7 +53,8 @@ pub(crate) fn cluster(nodes: u8) -> State {
 
 /// Registers `node-<n>` with 1 GiB of memory.
 pub(crate) fn join(state: &mut State, number: u8) {
-    let (name, info) = (format!("node-{number}").parse().unwrap(), Box::new(node_info(number, 1024)));
+    let name = format!("node-{number}").parse().unwrap();
+    let info = Box::new(node_info(number, 1024));
     run(state, Op::RegisterNode { name, info }).unwrap();
 }
 

@@ -230,7 +230,8 @@ impl Trust {
 impl Enrollment {
     /// Describes what the node claims beyond what is allowed.
     pub fn unapproved(&self) -> Option<String> {
-        let (Claims { labels, machine }, allowed) = (self.claims.as_ref()?, self.machine.as_ref()?);
+        let Claims { labels, machine } = self.claims.as_ref()?;
+        let allowed = self.machine.as_ref()?;
         let added = labels.iter().filter(|(key, value)| self.labels.get(*key) != Some(value));
         let removed = self.labels.keys().filter(|key| !labels.contains_key(*key));
         let mut all: Vec<String> = machine.other_address(allowed).into_iter().collect();
@@ -256,7 +257,8 @@ impl Claims {
     pub(crate) fn write_to(self, info: &mut NodeInfo) {
         let Machine { capacity, counted, .. } = self.machine;
         let disk_bytes = if capacity.disk_bytes == u64::MAX { 0 } else { capacity.disk_bytes };
-        (info.labels, info.capabilities.counted) = (self.labels, counted);
+        info.labels = self.labels;
+        info.capabilities.counted = counted;
         info.capacity = ResourceAmounts { disk_bytes, ..capacity };
     }
 }
@@ -282,7 +284,8 @@ impl Machine {
 
     /// Leaves out an excess of up to 5 %, which another kernel or file system can cause.
     fn excess(&self, allowed: &Machine) -> Vec<String> {
-        let (own, most) = (self.capacity, allowed.capacity);
+        let own = self.capacity;
+        let most = allowed.capacity;
         let disk = if own.disk_bytes == u64::MAX {
             "unlimited".into()
         } else {

@@ -135,7 +135,8 @@ impl<'a> VolumeGroup<'a> {
     /// Whether no task can currently write to the volume group, so that its data stays unchanged until a task
     /// is placed again.
     pub fn is_idle(&self) -> bool {
-        let (state, slot) = (self.state, &self.first().id.task);
+        let state = self.state;
+        let slot = &self.first().id.task;
         let is_carried = !self.first().id.is_detached() && state.carried_volumes(slot).next().is_some();
         state.task(slot).filter(|_| is_carried).is_none_or(|task| {
             let has_stopped = task.observed.phase == TaskPhase::Stopped || state.has_exited(task);

@@ -427,7 +427,8 @@ fn intact_voter_rejects_restored_fork() {
             trio.restart(id);
         }
         trio.register(100..100 + written_since);
-        let (complete, fork) = (trio.disks[&3].entries.clone(), trio.replicas[&1].state().nodes().len());
+        let complete = trio.disks[&3].entries.clone();
+        let fork = trio.replicas[&1].state().nodes().len();
         assert_eq!(fork, 2 + usize::from(written_since));
         trio.partitioned.clear();
         let fatal = trio.fatal();

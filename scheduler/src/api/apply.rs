@@ -94,7 +94,8 @@ impl ApplyService for Api {
         };
         // Fail before the stream starts, so that a client tries another scheduler.
         self.authorize_items(&items, &options).await?;
-        let (api, progress) = (self.clone(), request.progress);
+        let api = self.clone();
+        let progress = request.progress;
         Ok(produce(move |out| async move {
             let (_, results) = api.apply_all(&items, &origin, options, progress.then_some(&out)).await?;
             let results =
@@ -237,7 +238,8 @@ impl Api {
         progress: Option<&Sender<wire::ApplyResponse>>,
         warnings: &mut [Vec<String>],
     ) -> Result<(), DocumentError> {
-        let (state, mut done) = (self.stale_snapshot(), Vec::new());
+        let state = self.stale_snapshot();
+        let mut done = Vec::new();
         for (i, CheckedWorkload { name, spec, .. }) in workloads(items) {
             for (position, container) in spec.template.containers.iter().enumerate() {
                 let wanted @ (image, _) = (&container.image, container.image_pull_policy);
@@ -322,7 +324,8 @@ impl Api {
                 })
             }
             (Checked::Secret(CheckedSecret { id, .. }), Reply::Secret { change, effects }) => {
-                let (key, change) = (id.to_string(), render_change(change));
+                let key = id.to_string();
+                let change = render_change(change);
                 match id.kind {
                     SecretKind::Config => Applied::Config(wire::PutConfigResponse {
                         config: Some(self.written(state, &key)?),
@@ -487,7 +490,8 @@ fn read_documents(text: &str, messages: Vec<wire::Document>) -> Result<(Vec<Defi
 }
 
 fn parse_text(text: &str) -> Result<Vec<Document>, ValidationError> {
-    let (mut documents, mut violations) = (Vec::new(), Vec::new());
+    let mut documents = Vec::new();
+    let mut violations = Vec::new();
     for (i, parsed) in manifest::parse(text).into_iter().enumerate() {
         match parsed {
             Ok(document) => documents.push(document),
@@ -499,11 +503,14 @@ fn parse_text(text: &str) -> Result<Vec<Document>, ValidationError> {
 
 /// Validates documents, as far as that needs no cluster.
 fn check(definitions: Vec<Definition>, namespace: Option<&str>) -> Result<Vec<Item>, Vec<DocumentError>> {
-    let (mut items, mut errors, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut items = Vec::new();
+    let mut errors = Vec::new();
+    let mut seen = BTreeSet::new();
     for (i, mut definition) in definitions.into_iter().enumerate() {
         let qualified = manifest::qualify(&mut definition, namespace);
         let (kind, wire::Metadata { name, etag, .. }) = identify(&definition);
-        let (object, etag) = (format!("{kind}/{name}"), etag.clone());
+        let object = format!("{kind}/{name}");
+        let etag = etag.clone();
         match qualified.and_then(|()| manifest::check(definition)) {
             Ok(_) if !seen.insert(object.clone()) => {
                 errors.push((i, invalid("metadata.name", format!("{object} is defined twice"))))

@@ -59,8 +59,8 @@ impl Kind for wire::BackupSchedule {
     }
 
     fn render(view: &mut View<'_>, object: &StoredObject) -> wire::BackupSchedule {
-        let (spec, all) =
-            (object.definition.spec.as_backup_schedule(), backups::of_schedule(view.state, object));
+        let spec = object.definition.spec.as_backup_schedule();
+        let all = backups::of_schedule(view.state, object);
         let ready = spec.map(|spec| backups::condition(spec, &all, view.now_ms));
         wire::BackupSchedule {
             metadata: created(object.created_ms),

@@ -76,8 +76,8 @@ impl CheckpointService for Api {
             request_id,
             validate_only,
         } = request.into_inner();
-        let (name, as_workload) =
-            (wire::Checkpoint::id(&name)?, parse_optional(&as_workload, "as_workload")?);
+        let name = wire::Checkpoint::id(&name)?;
+        let as_workload = parse_optional(&as_workload, "as_workload")?;
         let op = if_match(
             wire::Checkpoint::change(&name),
             &etag,

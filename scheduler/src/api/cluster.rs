@@ -18,7 +18,8 @@ impl ClusterService for Api {
 
     /// Works without a leader, which is when users need the status most.
     async fn get_cluster(&self, _: Request<wire::GetClusterRequest>) -> RpcResult<wire::Cluster> {
-        let (statuses, state) = (self.cluster.statuses().await, self.stale_snapshot());
+        let statuses = self.cluster.statuses().await;
+        let state = self.stale_snapshot();
         Ok(Response::new(wire::Cluster {
             key_number: state.trust().key_number(),
             key_rotation: rotation_blocker(&state, &statuses, self.cluster.now_ms()).unwrap_or_default(),

@@ -52,7 +52,8 @@ impl Api {
             let response = timeout(CHECK_TIMEOUT, self.query_holders(check)).await;
             Some(response.ok().flatten().unwrap_or_else(unchecked))
         });
-        let (mut violations, mut warnings) = (Vec::new(), Vec::new());
+        let mut violations = Vec::new();
+        let mut warnings = Vec::new();
         for (i, response) in join_all(responses).await.into_iter().enumerate() {
             let response = response.unwrap_or_default();
             warnings.extend(response.warnings);

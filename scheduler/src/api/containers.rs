@@ -117,7 +117,8 @@ impl ContainerService for Api {
     }
 
     async fn stats(&self, request: Request<wire::StatsRequest>) -> RpcResult<wire::StatsResponse> {
-        let (names, visible) = (&request.get_ref().names, self.namespaces());
+        let names = &request.get_ref().names;
+        let visible = self.namespaces();
         if names.len() > DOCUMENTS_MAX {
             return Err(invalid("names", format!("must have at most {DOCUMENTS_MAX} names")));
         }
@@ -143,7 +144,8 @@ impl ContainerService for Api {
 
     async fn commit(&self, request: Request<wire::CommitRequest>) -> RpcResult<wire::Image> {
         let request = request.into_inner();
-        let (task, reference) = (&request.task, request.reference.clone());
+        let task = &request.task;
+        let reference = request.reference.clone();
         if request.validate_only {
             self.authorize(&[format!("task/{task}")], "dry run").await?;
             self.connect_to_task(task).await?;

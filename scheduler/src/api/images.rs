@@ -203,7 +203,8 @@ impl Api {
         pulled_for: Option<String>,
     ) -> Result<wire::Image, Status> {
         // Validate the node's response like an image report.
-        let (reference, digest) = (image.reference.clone(), image.digest.clone());
+        let reference = image.reference.clone();
+        let digest = image.digest.clone();
         ImageReport::try_from(dray_proto::internal::ImageReport { reference, digest, ..Default::default() })?;
 
         let bytes = image.size_bytes.saturating_add(image.unpacked_bytes);

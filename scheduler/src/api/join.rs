@@ -34,8 +34,8 @@ pub(super) fn server(api: Api) -> JoinServiceServer<Joins> {
 #[tonic::async_trait]
 impl JoinService for Joins {
     async fn join(&self, request: Request<JoinRequest>) -> RpcResult<JoinResponse> {
-        let (cluster, JoinRequest { secret, name, request, scheduler_address }) =
-            (&self.api.cluster, request.into_inner());
+        let cluster = &self.api.cluster;
+        let JoinRequest { secret, name, request, scheduler_address } = request.into_inner();
         let (id, hash) = identify(&secret);
         let find = |state: &State| {
             let token = state.trust().tokens.get(&id).filter(|token| token.hash == hash);
@@ -55,8 +55,8 @@ impl JoinService for Joins {
         let scheduler = scheduler.map(|id| self.setup(&state, id)).transpose()?;
         if scheduler.is_some() && !scheduler_address.is_empty() {
             // The connection is anonymous, so it may be closed before a large state is sent.
-            let (api, request) =
-                (self.api.clone(), AddSchedulerRequest { address: scheduler_address, validate_only: false });
+            let api = self.api.clone();
+            let request = AddSchedulerRequest { address: scheduler_address, validate_only: false };
             let added = tokio::spawn(async move { api.add(request).await }).await;
             added.map_err(|error| Status::internal(error.to_string()))??;
         }
@@ -79,7 +79,8 @@ impl Joins {
         let cluster = &self.api.cluster;
         let timing =
             toml::to_string(&cluster.timing()).map_err(|error| Status::internal(error.to_string()))?;
-        let (cidr, lifetime) = (state.cidr(), humantime::format_duration(cluster.certificate_lifetime()));
+        let cidr = state.cidr();
+        let lifetime = humantime::format_duration(cluster.certificate_lifetime());
         let settings =
             format!("cluster_cidr = \"{cidr}\"\ncertificate_lifetime = \"{lifetime}\"\n[timing]\n{timing}");
         Ok(SchedulerSetup { id, cluster_key: cluster.vault().key().text(), settings })

@@ -158,7 +158,8 @@ pub(super) struct Selection<K> {
 
 impl<K: Kind> Selection<K> {
     pub(super) fn parse(labels: &str, filter: &str) -> Result<Selection<K>, Status> {
-        let (labels, filter) = (parse_selector(labels, "label_selector")?, parse_selector(filter, "filter")?);
+        let labels = parse_selector(labels, "label_selector")?;
+        let filter = parse_selector(filter, "filter")?;
         let own = ["name"].into_iter().chain(K::IS_NAMESPACED.then_some(NAMESPACE));
         let known: Vec<&str> = own.chain(K::FIELDS.iter().map(|(name, _)| *name)).collect();
         if let Some(unknown) = filter.keys().find(|key| !known.contains(key)) {
@@ -176,7 +177,8 @@ impl<K: Kind> Selection<K> {
         let visible = api.namespaces();
         if visible.as_ref().is_some_and(|own| !own.iter().any(|name| self.namespaces.admits(NAMESPACE, name)))
         {
-            let (user, own) = (api.user().unwrap_or_default(), Vec::from_iter(visible.unwrap_or_default()));
+            let user = api.user().unwrap_or_default();
+            let own = Vec::from_iter(visible.unwrap_or_default());
             return Err(denied(format!(
                 "user {user} may not list {}; the user's namespaces are: {}",
                 self.namespaces,
@@ -292,15 +294,19 @@ impl Api {
         let state = if allow_stale { self.stale_snapshot() } else { self.snapshot().await? };
         let turn = self.turn().await;
         let bytes_max = if self.is_tenant() { TENANT_PAGE_BYTES_MAX } else { PAGE_BYTES_MAX };
-        let (mut items, mut bytes, mut next) = (Vec::<K>::new(), 0, String::new());
-        let (mut view, mut last) = (View::new(self, &state), None);
+        let mut items = Vec::<K>::new();
+        let mut bytes = 0;
+        let mut next = String::new();
+        let mut view = View::new(self, &state);
+        let mut last = None;
         for (id, record) in selection.records(&state, after) {
             if items.len() >= size as usize || bytes >= bytes_max {
                 next = last.map(|last: &K::Id| selection.token(&last.to_string())).unwrap_or_default();
                 break;
             }
             let object: K = view.render(id, record);
-            (bytes, last) = (bytes + object.encoded_len(), Some(id));
+            bytes = bytes + object.encoded_len();
+            last = Some(id);
             items.push(object);
         }
         drop(turn);
@@ -318,11 +324,13 @@ impl Api {
         timeout: Option<prost_types::Duration>,
         judge: impl Fn(&K, &wire::Condition) -> Verdict,
     ) -> RpcResult<K> {
-        let (id, started) = (K::id(name)?, Instant::now());
+        let id = K::id(name)?;
+        let started = Instant::now();
         let timeout = timeout.map_or(WAIT_TIMEOUT_DEFAULT, |_| Duration::from_millis(timeout.ms()));
         let is_deletion = condition.eq_ignore_ascii_case(DELETED);
         let raft = self.cluster.handle();
-        let (mut applied, mut status) = (raft.subscribe_applied(), raft.subscribe_status());
+        let mut applied = raft.subscribe_applied();
+        let mut status = raft.subscribe_status();
         self.check_visible::<K>(&self.snapshot().await?, &id)?;
         loop {
             let turn = self.turn().await;

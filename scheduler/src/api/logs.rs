@@ -23,7 +23,8 @@ impl Api {
     ) -> RpcResult<ResponseStream<LogsResponse>> {
         // A previous container writes no more lines.
         request.follow &= !request.previous;
-        let (api, task) = (self.clone(), parse_field(&request.task, "task")?);
+        let api = self.clone();
+        let task = parse_field(&request.task, "task")?;
         let first = self.open_log(&request).await?;
         Ok(produce(move |out| async move { api.follow_log(&task, request, first, out).await }))
     }
@@ -68,8 +69,9 @@ async fn copy(
     loop {
         match lines.message().await {
             Ok(Some(response)) => {
-                (request.after, request.tail_lines, request.since) =
-                    (response.read.or(request.after), None, None);
+                request.after = response.read.or(request.after);
+                request.tail_lines = None;
+                request.since = None;
                 out.send(response).await?;
             }
             Ok(None) => return Ok(()),

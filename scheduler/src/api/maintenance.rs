@@ -37,7 +37,8 @@ impl MaintenanceService for Api {
         request: Request<wire::StartMaintenanceRequest>,
     ) -> RpcResult<wire::Maintenance> {
         let request = request.into_inner();
-        let (spec, state) = (read_spec(&request)?, self.snapshot().await?);
+        let spec = read_spec(&request)?;
+        let state = self.snapshot().await?;
         let selector: Selector = parse_field(&request.label_selector, "label_selector")?;
         for name in &request.nodes {
             state.require_node(&parse_field(name, "nodes")?).map_err(refusal_status)?;
@@ -109,7 +110,8 @@ impl MaintenanceService for Api {
 #[tonic::async_trait]
 impl ShutdownService for Api {
     async fn drain_self(&self, request: Request<DrainSelfRequest>) -> RpcResult<DrainSelfResponse> {
-        let (node, mut state) = (auth::node(&request)?, self.snapshot().await?);
+        let node = auth::node(&request)?;
+        let mut state = self.snapshot().await?;
         if state
             .require_node(&node)
             .map_err(refusal_status)?
@@ -128,7 +130,8 @@ impl ShutdownService for Api {
 impl Api {
     /// Asks the schedulers how they are. The loads matter only to the check of a machine's capacity.
     pub(crate) async fn observe_for_maintenance(&self, with_loads: bool) -> Observation {
-        let (applied, statuses) = (self.cluster.handle().view(State::applied), self.cluster.statuses().await);
+        let applied = self.cluster.handle().view(State::applied);
+        let statuses = self.cluster.statuses().await;
         let healthy =
             statuses.iter().filter(|status| status.reachable && status.applied + LAG_MAX >= applied);
         Observation {

@@ -63,7 +63,8 @@ impl Api {
         if let Some(problem) = misfit(&own, &other, address, self.stale_snapshot().cluster_version()) {
             return Err(Reason::MembershipRefused.status(problem));
         }
-        let (id, is_empty) = (other.id, other.cluster_id.is_empty());
+        let id = other.id;
+        let is_empty = other.cluster_id.is_empty();
         let change = match is_empty {
             true => MembershipChange::Add { id, address, nonce: other.nonce },
             false => MembershipChange::SetAddress { id, address },
@@ -102,7 +103,8 @@ impl Api {
     ) -> Result<wire::RemoveSchedulerResponse, Status> {
         let wire::RemoveSchedulerRequest { id, request_id, validate_only } = request;
         self.read_barrier().await?;
-        let (cluster_id, statuses) = (self.cluster.cluster_id(), self.cluster.statuses().await);
+        let cluster_id = self.cluster.cluster_id();
+        let statuses = self.cluster.statuses().await;
         let unavailable =
             statuses.iter().filter(|one| one.cluster_id != cluster_id).map(|one| one.id).collect();
         let op = Op::ChangeMembership(MembershipChange::Remove { id, unavailable });
@@ -119,7 +121,8 @@ fn misfit(
     address: SocketAddr,
     version: ClusterVersion,
 ) -> Option<String> {
-    let (id, theirs) = (other.id, &other.cluster_id);
+    let id = other.id;
+    let theirs = &other.cluster_id;
     let problem = if !theirs.is_empty() && *theirs != own.cluster_id {
         format!(
             "scheduler {id} at {address} belongs to cluster {theirs}; see docs/recovery.md before you change any data"

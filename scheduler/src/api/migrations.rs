@@ -119,7 +119,8 @@ impl Api {
             if attempts == TARGET_SELECTION_ATTEMPTS_MAX || again == chosen {
                 return Err(refused);
             }
-            (chosen, attempts) = (again, attempts + 1);
+            chosen = again;
+            attempts = attempts + 1;
         }
     }
 

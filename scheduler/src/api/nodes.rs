@@ -73,7 +73,8 @@ impl NodeService for Api {
                 format!("invalid taint {bad:?}: must be a plain name such as `gpu`, without value or effect"),
             ));
         }
-        let (add, remove) = (add.into_iter().collect(), remove.into_iter().collect());
+        let add = add.into_iter().collect();
+        let remove = remove.into_iter().collect();
         self.update(&name, &etag, WriteOptions { request_id, validate_only }, |node| Op::TaintNode {
             node,
             add,
@@ -121,7 +122,8 @@ impl NodeService for Api {
         &self,
         request: Request<wire::ListConnectionsRequest>,
     ) -> RpcResult<wire::ListConnectionsResponse> {
-        let (node, state) = (wire::Node::id(&request.get_ref().name)?, self.snapshot().await?);
+        let node = wire::Node::id(&request.get_ref().name)?;
+        let state = self.snapshot().await?;
         self.connections(&state, &node).await.map(Response::new)
     }
 }

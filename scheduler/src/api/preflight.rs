@@ -101,7 +101,8 @@ fn prepare_preflight(
     snapshot: &ClusterSnapshot<'_>,
     migration_request: MigrationRequest<'_>,
 ) -> Result<SourcePreflight, Refusal> {
-    let (state, migration) = (snapshot.state(), check_migration(snapshot, migration_request)?);
+    let state = snapshot.state();
+    let migration = check_migration(snapshot, migration_request)?;
     let address = |name| state.require_node(name).map(|node| node.info.peer_address);
     let epoch = state.task(migration_request.task).map(|task| task.epoch.0).unwrap_or_default();
     let request = PreflightRequest {

@@ -114,7 +114,8 @@ impl Api {
         container: &Container,
         progress: Option<&Sender<wire::ApplyResponse>>,
     ) -> Result<Option<String>, Status> {
-        let (image, policy) = (&container.image, container.image_pull_policy);
+        let image = &container.image;
+        let policy = container.image_pull_policy;
         if policy == PullPolicy::Never {
             return Ok(None);
         }

@@ -60,7 +60,8 @@ impl Api {
             )));
         }
         self.check_is_local()?;
-        let (cluster, mut file) = (self.cluster.clone(), receive(messages).await?);
+        let cluster = self.cluster.clone();
+        let mut file = receive(messages).await?;
         let opened = blocking(move || state_backup::open(&cluster, &mut file)).await;
         let (summary, backup) = opened.map_err(|why| Reason::BackupUnusable.status(why))?;
         self.check_nodes_belong_to(summary.cluster)?;
@@ -72,7 +73,8 @@ impl Api {
             self.cluster.handle().restore(backup, self.cluster.address()).await.map_err(refused)?;
             tracing::warn!(cluster = %summary.cluster, index = summary.index, "restored a backup; the cluster is on hold");
         }
-        let (cluster_id, backup_time) = (summary.cluster.to_string(), from_ms(summary.created_ms));
+        let cluster_id = summary.cluster.to_string();
+        let backup_time = from_ms(summary.created_ms);
         Ok(wire::RestoreClusterResponse { cluster_id, backup_time, removed_schedulers })
     }
 
@@ -138,7 +140,8 @@ None => Ok(()),
 
     pub(super) async fn recover(&self, validate_only: bool) -> Result<wire::RecoverClusterResponse, Status> {
         self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
-        let (members, statuses) = (self.cluster.peers().members(), self.cluster.statuses().await);
+        let members = self.cluster.peers().members();
+        let statuses = self.cluster.statuses().await;
         let knows_leader = self.cluster.handle().status().leader.is_some();
         if let Some(problem) =
             recovery_blocker(&self.cluster.local_status(), &statuses, &members, knows_leader)

@@ -101,10 +101,8 @@ impl Api {
 
     /// Stores a container registry's settings, or deletes them if all are empty.
     async fn store(&self, registry: &RegistrySettings, validate_only: bool) -> Result<(), Status> {
-        let (id, entries) = (
-            SecretId { kind: SecretKind::Registry, name: registry.host.clone() },
-            settings::entries(registry),
-        );
+        let id = SecretId { kind: SecretKind::Registry, name: registry.host.clone() };
+        let entries = settings::entries(registry);
         let op = if entries.is_empty() {
             Op::DeleteSecret { id }
         } else {

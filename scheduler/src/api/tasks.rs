@@ -73,7 +73,8 @@ impl Kind for wire::Task {
     }
 
     fn render<'a>(View { state, reasons, .. }: &mut View<'a>, task: &'a Arc<Task>) -> wire::Task {
-        let (observed, awaited) = (&task.observed, missing_image(state, task));
+        let observed = &task.observed;
+        let awaited = missing_image(state, task);
         let message = match (reasons.of(task), awaited) {
             (none, Some(image)) if none.is_empty() => format!("waiting for image {}", image.reference),
             (message, _) => message,

@@ -52,7 +52,8 @@ impl TrustService for Api {
         check_violations(label_violations(&labels))?;
         let secret =
             generate(&SystemRandom::new()).map_err(|_| Status::internal("failed to generate a token"))?;
-        let (schedulers, key) = (addresses(&self.snapshot().await?), self.cluster.vault().key());
+        let schedulers = addresses(&self.snapshot().await?);
+        let key = self.cluster.vault().key();
         let text = join::JoinToken::new(self.cluster.cluster_id(), schedulers, key.root(), secret.expose());
         let text = text.map_err(|error| Status::internal(error.to_string()))?;
         let (id, hash) = join::identify(text.secret());
@@ -75,7 +76,8 @@ impl TrustService for Api {
         &self,
         _: Request<wire::GetJoinTokensRequest>,
     ) -> RpcResult<wire::GetJoinTokensResponse> {
-        let (state, now_ms) = (self.snapshot().await?, self.cluster.now_ms());
+        let state = self.snapshot().await?;
+        let now_ms = self.cluster.now_ms();
         let valid = state.trust().tokens.iter().filter(|(_, token)| token.expires_ms > now_ms);
         let tokens = valid.map(|(id, token)| render_token(id, token)).collect();
         Ok(Response::new(wire::GetJoinTokensResponse { tokens }))
@@ -145,7 +147,8 @@ impl TrustService for Api {
                  a scheduler's Unix socket",
             ));
         }
-        let (validate_only, vault) = (request.get_ref().validate_only, self.cluster.vault());
+        let validate_only = request.get_ref().validate_only;
+        let vault = self.cluster.vault();
         let key = vault.seal_next_key().map_err(|error| Status::internal(format!("{error:#}")))?;
         let state = self
             .change_trust(TrustChange::StartRotation { key }, WriteOptions::idempotent(validate_only))

@@ -47,7 +47,8 @@ impl VolumeService for Api {
 
     async fn attach_volume(&self, request: Request<wire::AttachVolumeRequest>) -> RpcResult<wire::Volume> {
         let wire::AttachVolumeRequest { name, to, etag, request_id, validate_only } = request.into_inner();
-        let (id, to): (_, VolumeId) = (wire::Volume::id(&name)?, parse_field(&to, "to")?);
+        let id = wire::Volume::id(&name)?;
+        let to: VolumeId = parse_field(&to, "to")?;
         let op =
             if_match(wire::Volume::change(&id), &etag, Op::AttachVolume { id: id.clone(), to: to.clone() });
         let (state, _) = self.write(op, WriteOptions { request_id, validate_only }).await?;
@@ -96,7 +97,8 @@ impl VolumeService for Api {
         let (task, id) = parse_selection(&name)?;
         self.authorize(&[format!("volume/{name}")], "").await?;
         let state = self.snapshot().await?;
-        let (target, created_ms) = (import_target(&state, &task), state.clock_ms());
+        let target = import_target(&state, &task);
+        let created_ms = state.clock_ms();
         check_namespace(&state, task.namespace()).map_err(refusal_status)?;
         drop(state);
         let (node, address, max_bytes) =
@@ -186,7 +188,8 @@ fn parse_selection(name: &str) -> Result<(TaskId, Option<VolumeId>), Status> {
 }
 
 fn imported(stored: &internal::StoredVolume) -> Result<ImportedVolume, Status> {
-    let (id, dir) = (parse_field(&stored.name, "volumes.name")?, parse_field(&stored.dir, "volumes.dir")?);
+    let id = parse_field(&stored.name, "volumes.name")?;
+    let dir = parse_field(&stored.dir, "volumes.dir")?;
     Ok(ImportedVolume { id, dir, size_bytes: stored.size_bytes })
 }
 

@@ -46,7 +46,9 @@ impl Api {
             );
             return Err(Reason::Compacted.status(message));
         }
-        let (api, sent, volatile) = (self.clone(), BTreeMap::new(), BTreeSet::new());
+        let api = self.clone();
+        let sent = BTreeMap::new();
+        let volatile = BTreeSet::new();
         let is_catching_up = after_index > 0;
         Ok(produce(move |out| {
             Watch { api, selection, index: after_index, is_catching_up, sent, volatile, message, out }.run()
@@ -72,7 +74,8 @@ struct Watch<K: Kind, M> {
 impl<K: Kind, M> Watch<K, M> {
     async fn run(mut self) -> Result<(), Status> {
         let raft = self.api.cluster.handle().clone();
-        let (mut applied, mut status) = (raft.subscribe_applied(), raft.subscribe_status());
+        let mut applied = raft.subscribe_applied();
+        let mut status = raft.subscribe_status();
         // The leader may have been lost since the read barrier.
         status.mark_changed();
         self.start().await?;
@@ -82,7 +85,8 @@ impl<K: Kind, M> Watch<K, M> {
                 ring.after(self.index)
                     .map(|changes| (state.clone(), changes.into_iter().cloned().collect::<Vec<_>>()))
             })?;
-            let (mut ids, index) = (K::affected(&state, &changes.iter().collect()), state.applied());
+            let mut ids = K::affected(&state, &changes.iter().collect());
+            let index = state.applied();
             drop((state, changes));
             let is_recheck = Instant::now() >= recheck_at;
             if is_recheck {
@@ -130,7 +134,8 @@ impl<K: Kind, M> Watch<K, M> {
 
     /// Sends those objects that the client lacks, the last one with `index`. Returns how long rendering took.
     async fn send(&mut self, ids: Vec<K::Id>, index: u64) -> Result<Duration, Status> {
-        let (mut held, mut busy) = (None, Duration::ZERO);
+        let mut held = None;
+        let mut busy = Duration::ZERO;
         let mut rest = ids.iter();
         while rest.len() > 0 {
             let turn = self.api.turn().await;

@@ -89,7 +89,8 @@ impl WorkloadService for Api {
         request: Request<wire::RestartWorkloadRequest>,
     ) -> RpcResult<wire::Workload> {
         let wire::RestartWorkloadRequest { name, etag, request_id, validate_only } = request.into_inner();
-        let (state, id) = (self.snapshot().await?, wire::Workload::id(&name)?);
+        let state = self.snapshot().await?;
+        let id = wire::Workload::id(&name)?;
         let options = WriteOptions { request_id, validate_only };
         self.authorize(&[format!("workload/{id}")], options.detail()).await?;
         let containers = &state.require_workload(&id).map_err(refusal_status)?.spec.template.containers;

@@ -32,8 +32,8 @@ pub fn router(cluster: Cluster) -> Router {
 
 /// Keeps the health service's status up to date.
 pub async fn report(cluster: Cluster, reporter: HealthReporter) {
-    let (mut status, mut applied) =
-        (cluster.handle().subscribe_status(), cluster.handle().subscribe_applied());
+    let mut status = cluster.handle().subscribe_status();
+    let mut applied = cluster.handle().subscribe_applied();
     let mut reported = None;
     loop {
         let now =

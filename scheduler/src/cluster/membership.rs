@@ -32,7 +32,8 @@ pub struct Removed;
 /// Fails if their lease settings differ. A copy of a scheduler that still runs at another address is quarantined, or
 /// it would take the original's place as soon as that restarts.
 pub async fn check_start(cluster: &Cluster, data_dir: &Path) -> Result<()> {
-    let (own, members) = (cluster.local_status(), cluster.peers().members());
+    let own = cluster.local_status();
+    let members = cluster.peers().members();
     let logged = members.current().get(&own.id).map(|member| member.address);
     if let Some(former) = logged.filter(|logged| *logged != cluster.address()) {
         let channel = cluster.peers().connect(former, ExpectedPeer::Exactly(Peer::Scheduler(own.id)))?;
@@ -88,7 +89,8 @@ pub fn timing_difference(one: &VoterStatus, other: &VoterStatus) -> Option<Strin
 /// The scheduler's own log doesn't decide that: until another member has persisted the commit of the removal, that
 /// member may still need this one's vote.
 pub async fn announce(cluster: &Cluster) -> Removed {
-    let (id, address) = (cluster.id(), cluster.address());
+    let id = cluster.id();
+    let address = cluster.address();
     loop {
         let members = cluster.peers().members();
         let channels = members.current().keys().filter_map(|other| cluster.channel(*other));

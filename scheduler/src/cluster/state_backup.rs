@@ -23,7 +23,8 @@ const EXTENSION: &str = ".backup";
 /// # Errors
 /// Fails if the scheduler has no data.
 pub fn create(cluster: &Cluster) -> Result<Vec<u8>> {
-    let (key, draft) = (cluster.vault().key(), cluster.handle().draft());
+    let key = cluster.vault().key();
+    let draft = cluster.handle().draft();
     let summary = cluster.handle().view(summarize).context("this scheduler has no data")?;
     Ok(key.seal_backup(summary, draft.finish()?.bytes.to_vec())?)
 }

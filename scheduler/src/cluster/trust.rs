@@ -43,7 +43,8 @@ pub struct Renewer {
 impl Renewer {
     pub fn new(current: &Certificate) -> Renewer {
         let mut renewer = Renewer::without_certificate(current.peer.clone(), current.key.clone());
-        (renewer.subject.expires_ms, renewer.issuer) = (current.expires_ms, current.issuer.clone());
+        renewer.subject.expires_ms = current.expires_ms;
+        renewer.issuer = current.issuer.clone();
         renewer
     }
 
@@ -54,7 +55,8 @@ impl Renewer {
 
     /// Returns what the daemon must be sent now, if anything.
     pub fn next(&mut self, cluster: &Cluster) -> Result<Option<Renewal>, Status> {
-        let (key, time_ms) = (cluster.vault().key(), cluster.now_ms());
+        let key = cluster.vault().key();
+        let time_ms = cluster.now_ms();
         let (oldest, revoked) = cluster
             .handle()
             .view(|state| (oldest_trusted(state, key.number()), state.trust().revoked.clone()));
@@ -72,7 +74,8 @@ impl Renewer {
             let subject = CertificateSubject { expires_ms: time_ms + lifetime_ms, ..self.subject.clone() };
             certificate =
                 key.issue(&subject, &self.key).map_err(|error| Status::internal(error.to_string()))?;
-            (self.subject, self.issuer) = (subject, key.issuer_name());
+            self.subject = subject;
+            self.issuer = key.issuer_name();
         }
         self.sent = trusted;
         let revoked_keys = revoked.keys().cloned().collect();
@@ -85,7 +88,8 @@ impl Renewer {
 /// After a crash, the file may be ahead of the state, and the scheduler needs the others, which may not have the new
 /// key yet. A scheduler that is empty or was restored is also behind its file, but then the old key may be stolen.
 fn oldest_trusted(state: &State, newest: u32) -> u32 {
-    let (trust, identity) = (state.trust(), state.identity());
+    let trust = state.trust();
+    let identity = state.identity();
     let may_be_rotating =
         trust.rotation.is_some() || (identity.cluster().is_some() && identity.hold().is_none());
     if may_be_rotating && trust.key_number() + 1 == newest { newest - 1 } else { newest }
@@ -123,8 +127,10 @@ pub fn renew_own(cluster: Cluster, credentials: Credentials) -> anyhow::Result<i
 }
 
 async fn install_key(cluster: &Cluster) -> anyhow::Result<()> {
-    let (trust, vault) = (cluster.handle().view(|state| state.trust().clone()), cluster.vault().clone());
-    let (own, needed) = (vault.key().number(), trust.key_number());
+    let trust = cluster.handle().view(|state| state.trust().clone());
+    let vault = cluster.vault().clone();
+    let own = vault.key().number();
+    let needed = trust.key_number();
     anyhow::ensure!(
         own >= needed,
         "cluster.key has key {own}, but the cluster uses key {needed}; replace the file"
@@ -147,7 +153,8 @@ pub async fn finish_rotations(cluster: Cluster) {
 }
 
 async fn advance_rotation(cluster: &Cluster) -> anyhow::Result<()> {
-    let (state, number) = (cluster.handle().view(State::clone), cluster.vault().key().number());
+    let state = cluster.handle().view(State::clone);
+    let number = cluster.vault().key().number();
     // Also after a restore of a backup that is older than the key.
     if number > state.trust().key_number() {
         let statuses = cluster.statuses().await;

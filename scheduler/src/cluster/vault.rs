@@ -73,7 +73,8 @@ impl Vault {
         id: &SecretId,
         entries: &SecretEntries,
     ) -> Result<SealedValues, VaultError> {
-        let (keys, secret) = (self.keys(), state.secret(id));
+        let keys = self.keys();
+        let secret = state.secret(id);
         let seal = |(key, value): (&String, &Vec<u8>)| {
             let path = format!("{id}/{key}");
             let old = secret.and_then(|secret| secret.values.get(key));
@@ -150,7 +151,8 @@ impl Keys {
     fn seal(&self, key_number: u32, path: &str, value: &[u8]) -> Result<SealedValue, VaultError> {
         let (cipher, nonces) = self.derived.get(&key_number).ok_or_else(|| VaultError(path.into()))?;
         let hash = hmac::sign(nonces, &[path.as_bytes(), b"\0", value].concat());
-        let (nonce, mut bytes) = (prefix(&hash), value.to_vec());
+        let nonce = prefix(&hash);
+        let mut bytes = value.to_vec();
         cipher
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(path), &mut bytes)
             .map_err(|_| VaultError(path.into()))?;
@@ -165,8 +167,8 @@ impl Keys {
 
     fn open(&self, path: &str, sealed: &SealedValue) -> Result<Vec<u8>, VaultError> {
         let open = || {
-            let ((cipher, _), mut bytes) =
-                (self.derived.get(&sealed.key_number)?, BASE64.decode(&sealed.ciphertext).ok()?);
+            let (cipher, _) = self.derived.get(&sealed.key_number)?;
+            let mut bytes = BASE64.decode(&sealed.ciphertext).ok()?;
             let (nonce, rest) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
             Some(
                 cipher

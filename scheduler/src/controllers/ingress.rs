@@ -58,9 +58,13 @@ impl IngressController {
     }
 
     async fn lead(&self) {
-        let (mut inputs, mut changed, mut due, mut errors) =
-            (0, Instant::now(), Instant::now(), Errors::new());
-        let (mut is_configured, mut verdicts, mut applied) = (false, Verdicts::new(), 0);
+        let mut inputs = 0;
+        let mut changed = Instant::now();
+        let mut due = Instant::now();
+        let mut errors = Errors::new();
+        let mut is_configured = false;
+        let mut verdicts = Verdicts::new();
+        let mut applied = 0;
         loop {
             sleep(CHECK_INTERVAL).await;
             let state = self.cluster.handle().view(State::clone);
@@ -71,7 +75,9 @@ impl IngressController {
             // The next Caddy may be another version.
             verdicts.retain(|_, _| dray_scheduler_core::ingress::task(&state).is_some());
             if std::mem::replace(&mut inputs, now) != now {
-                (changed, due, is_configured) = (Instant::now(), Instant::now(), false);
+                changed = Instant::now();
+                due = Instant::now();
+                is_configured = false;
             }
             if Instant::now() < due {
                 continue;
@@ -92,7 +98,8 @@ impl IngressController {
 
     /// Stores the current version of each section that is valid. Also returns whether Caddy has seen all of them.
     async fn configure(&self, state: &State, verdicts: &mut Verdicts) -> Result<(Errors, bool)> {
-        let (old, mut caddy) = (self.stored(state)?, Caddy::find(state, &self.agents));
+        let old = self.stored(state)?;
+        let mut caddy = Caddy::find(state, &self.agents);
         let (mut new, mut errors, mut known) = (Routes::default(), Errors::new(), std::mem::take(verdicts));
         let own = self.open(state, &config_id())?.remove(ingress::OPTIONS_KEY).unwrap_or_default();
         let options = caddyfile::options(&String::from_utf8_lossy(&own));
@@ -173,14 +180,16 @@ impl IngressController {
         else {
             return Ok(());
         };
-        let (stored, sites) = (self.stored(state)?, Site::all(state).collect::<Vec<_>>());
+        let stored = self.stored(state)?;
+        let sites = Site::all(state).collect::<Vec<_>>();
         let hosts = sites.iter().filter(|site| site.tls() != TlsMode::None).map(|site| site.host);
         let Some(mut served) = caddy.inspect(&stored.file.status_path(), hosts).await? else { return Ok(()) };
         let orders = certificates::orders(&caddy.log().await?);
         let mut entries: BTreeMap<_, _> = record.status.keys().map(|host| (host.clone(), None)).collect();
         let mut warning = None;
         for site in &sites {
-            let (old, certificate) = (site.status().cloned().unwrap_or_default(), served.remove(site.host));
+            let old = site.status().cloned().unwrap_or_default();
+            let certificate = served.remove(site.host);
             let error = errors.get(&site.section()).cloned();
             let error = error.or_else(|| errors.get(caddyfile::OPTIONS).map(|_| INVALID_OPTIONS.into()));
             let is_current = error.is_some()

@@ -90,7 +90,8 @@ impl Leader {
     async fn lead(&self, term: u64, raft_status: &mut watch::Receiver<RaftStatus>) {
         let mut prepulls = Prepulls::new(self.pull.clone());
         let mut applied = self.cluster.handle().subscribe_applied();
-        let (elected, mut next_check) = (Instant::now(), Instant::now());
+        let elected = Instant::now();
+        let mut next_check = Instant::now();
         let mut planning = PlannerConfig { steps_max: PLAN_STEPS_MAX, ..self.planning.clone() };
         let mut balancer = self.cluster.with_metrics(|_, _, now_ms| Balancer::new(now_ms));
         let mut next_round = elected + BALANCE_INTERVAL;

@@ -224,7 +224,8 @@ impl NodeStream {
         too_old: impl Future<Output = ()>,
     ) -> Result<(), Status> {
         tokio::pin!(too_old);
-        let (mut has_update, queue) = (false, self.queue.clone());
+        let mut has_update = false;
+        let queue = self.queue.clone();
         loop {
             // Cancel safe: tonic buffers a partially read message, and `has_update` records the wakeup.
             tokio::select! {

@@ -71,7 +71,8 @@ impl raft_service_server::RaftService for RaftService {
     type UsageStream = tokio_stream::Iter<std::vec::IntoIter<Result<NodeUsageReport, Status>>>;
 
     async fn send(&self, request: Request<Streaming<RaftFrame>>) -> RpcResult<RaftSendResponse> {
-        let (caller, mut frames) = (auth::scheduler(&request)?, request.into_inner());
+        let caller = auth::scheduler(&request)?;
+        let mut frames = request.into_inner();
         while let Some(frame) = frames.message().await? {
             self.check_not_removed(caller)?;
             self.handle().step(frame.message.into()).await;

@@ -208,12 +208,14 @@ impl session_service_server::SessionService for SessionService {
     }
 
     async fn attach(&self, request: Request<Streaming<wire::AgentMessage>>) -> RpcResult<Self::AttachStream> {
-        let (holder, certificate) = (auth::node(&request)?, Certificate::of_request(&request)?);
+        let holder = auth::node(&request)?;
+        let certificate = Certificate::of_request(&request)?;
         let mut messages = request.into_inner();
         let mut hello = hello(&mut messages).await?;
-        let (volumes, assignment) =
-            (parse_volumes(std::mem::take(&mut hello.volumes)), hello.assignment.take());
-        let (protocol, seen) = (hello.oldest_protocol..=hello.protocol, hello.seen.map(Into::into));
+        let volumes = parse_volumes(std::mem::take(&mut hello.volumes));
+        let assignment = hello.assignment.take();
+        let protocol = hello.oldest_protocol..=hello.protocol;
+        let seen = hello.seen.map(Into::into);
         let (name, info) = hello.try_into()?;
         if name != holder {
             return Err(auth::denied(format!("the certificate of {holder} is not valid for node {name}")));

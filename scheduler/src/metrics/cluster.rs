@@ -128,7 +128,8 @@ fn add_workloads(scrape: &mut Scrape, state: &State, now_ms: u64) {
 }
 
 fn add_migrations(scrape: &mut Scrape, state: &State) {
-    let (totals, balancer) = (state.migration_totals(), state.balancer());
+    let totals = state.migration_totals();
+    let balancer = state.balancer();
     let mode = scrape.rows([balancer.mode], |mode| vec![("mode", spelled(mode))]);
     mode.add("dray_balancer_info", "Always 1, labeled with the balancer's mode", |_| true);
     let all = MigrationTrigger::ALL

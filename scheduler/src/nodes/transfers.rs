@@ -81,7 +81,8 @@ fn from_wire(message: wire::TransferProgress) -> Result<ProgressByMigration, Val
 /// Streams rate-limited migration progress updates to one Raft follower, until this scheduler loses
 /// leadership.
 pub async fn stream_to_follower(cluster: Cluster, transfers: ProgressTracker, to: ProgressSender) {
-    let (mut progress_by_id, mut raft_status) = (transfers.subscribe(), cluster.handle().subscribe_status());
+    let mut progress_by_id = transfers.subscribe();
+    let mut raft_status = cluster.handle().subscribe_status();
     loop {
         let message = to_wire(&progress_by_id.borrow_and_update());
         if to.send(Ok(message)).await.is_err() {

@@ -42,7 +42,8 @@ pub(crate) async fn with_metrics<T>(
         |error| tracing::warn!(%error, "failed to fetch resource usage metrics from the leader"),
     );
     cluster.handle().view(|state| {
-        let (mut metrics, now_ms) = (Metrics::default(), cluster.handle().now_ms(state));
+        let mut metrics = Metrics::default();
+        let now_ms = cluster.handle().now_ms(state);
         for NodeUsageReport { node, usage } in known.unwrap_or_default() {
             if let Some(node) = node.parse().ok().and_then(|name| state.node(&name)) {
                 metrics.record(state, node, report_from_wire(&usage.unwrap_or_default(), now_ms), now_ms);
@@ -61,8 +62,8 @@ async fn fetch(leader: Channel, detail: UsageDetail<'_>) -> Result<Vec<NodeUsage
     let nodes = if let UsageDetail::HistoriesOf(nodes) = detail { nodes } else { &BTreeSet::new() };
     let nodes = nodes.iter().map(NodeName::to_string).collect();
     let request = UsageRequest { totals_only: detail == UsageDetail::Totals, nodes };
-    let (mut stream, mut all) =
-        (RaftServiceClient::new(leader).usage(request).await?.into_inner(), Vec::new());
+    let mut stream = RaftServiceClient::new(leader).usage(request).await?.into_inner();
+    let mut all = Vec::new();
     while let Some(node) = stream.message().await? {
         all.push(node);
     }

@@ -467,7 +467,8 @@ impl Host {
 
     /// Writes a Raft snapshot on a separate thread, so that log appends and heartbeats continue meanwhile.
     fn spawn_snapshot_write(&self, draft: SnapshotDraft) -> Result<(), HostError> {
-        let (directory, drafts) = (self.log.directory().to_owned(), self.drafts.clone());
+        let directory = self.log.directory().to_owned();
+        let drafts = self.drafts.clone();
         let write = move || {
             let written = || {
                 let finished = draft.finish().map_err(FatalError::from)?;
@@ -512,7 +513,8 @@ impl Host {
     fn publish(&self) {
         let (status, applied) = {
             let replica = &self.shared.replica.lock();
-            let (leader, is_leader) = (replica.leader(), replica.is_active_leader());
+            let leader = replica.leader();
+            let is_leader = replica.is_active_leader();
             (RaftStatus { leader, is_leader, term: replica.term() }, replica.state().applied())
         };
         self.shared.applied.send_if_modified(|published| std::mem::replace(published, applied) != applied);

@@ -54,7 +54,8 @@ impl Transport {
     /// Queues a Raft message for its peer. If the message was dropped immediately, returns the failure to
     /// report to Raft.
     pub fn send(&mut self, message: Envelope) -> Option<LinkEvent> {
-        let (to, is_snapshot) = (message.to, message.snapshot);
+        let to = message.to;
+        let is_snapshot = message.snapshot;
         let queue = self.queues.entry(to).or_insert_with(|| {
             let (queue, frames) = mpsc::channel(PEER_QUEUE_LEN);
             let link = Link { id: to, peers: self.peers.clone(), frames, events: self.events.clone() };

@@ -171,13 +171,16 @@ async fn run(
         .keep_alive_timeout(KEEPALIVE)
         .initial_stream_window_size(8 << 20)
         .initial_connection_window_size(16 << 20);
-    let (opened, end) = (Instant::now(), stop.clone());
+    let opened = Instant::now();
+    let end = stop.clone();
     let service = hyper::service::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         if let Some(peer) = origin.peer() {
             request.extensions_mut().insert(peer.clone());
         }
         request.extensions_mut().insert(origin.clone());
-        let (origin, end, version) = (origin.clone(), end.clone(), request.version());
+        let origin = origin.clone();
+        let end = end.clone();
+        let version = request.version();
         router.clone().oneshot(drain::on_drop(request)).map_ok(move |mut response| {
             if origin.is_anonymous()
                 && (origin.count_anonymous_response() || opened.elapsed() > ANONYMOUS_LIFETIME / 2)
@@ -224,7 +227,8 @@ mod tests {
             client
         };
         let mut idle: Vec<_> = (0..ANONYMOUS_MAX).map(|_| connect()).collect();
-        let (mut probe, mut response) = (connect(), String::new());
+        let mut probe = connect();
+        let mut response = String::new();
         probe.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").await.unwrap();
         probe.read_to_string(&mut response).await.unwrap();
         assert!(response.ends_with("ok"), "{response}");

@@ -342,7 +342,8 @@ impl Supervised {
 
     /// Returns the last frame of an interrupted call.
     fn end(&mut self, status: Status) -> Result<Frame<Bytes>, axum::Error> {
-        (self.interrupted, self.body) = (None, Body::empty());
+        self.interrupted = None;
+        self.body = Body::empty();
         if self.direction == Direction::Request {
             return Err(axum::Error::new(status));
         }

@@ -94,7 +94,8 @@ async fn unix_socket_needs_no_certificate() {
 async fn health_and_watches_follow_the_quorum() {
     let mut lab = TestCluster::start();
     let leader = lab.leader().await;
-    let (admin, anonymous) = (lab.admin(leader), lab.anonymous(leader));
+    let admin = lab.admin(leader);
+    let anonymous = lab.anonymous(leader);
     let becomes = async |wanted: ServingStatus, ready: StatusCode| {
         until(wanted.as_str_name(), || async {
             let health = HealthClient::new(anonymous.clone()).check(HealthCheckRequest::default()).await;

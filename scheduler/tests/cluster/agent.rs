@@ -88,7 +88,8 @@ impl FakeAgent {
 
     /// Attaches a node to the leader with a custom `hello`.
     pub(crate) async fn attach_with(lab: &TestCluster, hello: internal::Hello) -> FakeAgent {
-        let (leader, name) = (lab.leader().await, hello.name.clone());
+        let leader = lab.leader().await;
+        let name = hello.name.clone();
         let holder = format!("dray://node/{name}");
         let agent = FakeAgent::attach_as(lab, leader, &holder, hello).await.unwrap();
         import_image(lab, leader, &name).await;

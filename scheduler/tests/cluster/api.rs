@@ -48,7 +48,8 @@ async fn lists_are_paged_and_filtered() {
         client.apply_workload(labeled(name, "tier", tier)).await.unwrap();
     }
     let page = async |filter: &str, token: &str| {
-        let (filter, page_token) = (filter.into(), token.into());
+        let filter = filter.into();
+        let page_token = token.into();
         let request = wire::ListWorkloadsRequest { filter, page_size: 2, page_token, ..Default::default() };
         let page = client.clone().list_workloads(request).await?.into_inner();
         Ok::<_, Status>((names(&page.items).join(" "), page.next_page_token))
@@ -81,7 +82,8 @@ async fn stale_etags_are_refused() {
     let _agent = FakeAgent::attach(&lab, "node-1").await;
     let node = async || get::<wire::Node>(admin.clone(), "node-1").await.unwrap();
     let label = async |value: &str, etag: &str| {
-        let (name, set) = ("node-1".into(), [("zone".into(), value.into())].into());
+        let name = "node-1".into();
+        let set = [("zone".into(), value.into())].into();
         let request = wire::LabelNodeRequest { name, set, etag: etag.into(), ..Default::default() };
         NodeServiceClient::new(admin.clone()).label_node(request).await
     };
@@ -164,7 +166,9 @@ async fn wait_ends_with_a_verdict() {
     let (_lab, admin) = TestCluster::start_single().await;
     let mut client = WorkloadServiceClient::new(admin.clone());
     let wait = async |condition: &str, revision, timeout_ms| {
-        let (name, condition, timeout) = ("web".into(), condition.into(), from_ms(timeout_ms));
+        let name = "web".into();
+        let condition = condition.into();
+        let timeout = from_ms(timeout_ms);
         let request = wire::WaitWorkloadRequest { name, condition, timeout, revision };
         WorkloadServiceClient::new(admin.clone()).wait_workload(request).await
     };

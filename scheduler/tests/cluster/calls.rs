@@ -136,7 +136,8 @@ async fn node_is_cordoned_tainted_drained_and_deleted() {
     let images = list::<wire::Image>(admin.clone()).await.unwrap();
     check_reads::<wire::Image>(&admin, images[0].name()).await;
 
-    let (mut client, name) = (NodeServiceClient::new(admin.clone()), "node-1");
+    let mut client = NodeServiceClient::new(admin.clone());
+    let name = "node-1";
     assert!(client.cordon_node(message!(CordonNodeRequest { name: name })).await.unwrap().get_ref().cordoned);
     let refused = client.mark_node_off(message!(MarkNodeOffRequest { name: "absent" })).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::NotFound);
@@ -176,7 +177,8 @@ async fn balancer_is_configured_and_explains_a_node() {
 async fn imported_volume_is_moved_and_deleted() {
     let (lab, admin) = TestCluster::start_single().await;
     live_node(&lab, "node-1").await;
-    let (mut client, name) = (VolumeServiceClient::new(admin.clone()), "db-0/data");
+    let mut client = VolumeServiceClient::new(admin.clone());
+    let name = "db-0/data";
     let start = wire::import_volume_request::Message::Start(wire::ImportVolumeStart { name: name.into() });
     let imported =
         client.import_volume(stream::iter([wire::ImportVolumeRequest { message: Some(start) }])).await;
@@ -202,7 +204,8 @@ async fn imported_volume_is_moved_and_deleted() {
 async fn imported_checkpoint_is_ready_until_deleted() {
     let (lab, admin) = TestCluster::start_single().await;
     live_node(&lab, "node-1").await;
-    let (mut client, name) = (CheckpointServiceClient::new(admin.clone()), "before");
+    let mut client = CheckpointServiceClient::new(admin.clone());
+    let name = "before";
     let start =
         wire::import_checkpoint_request::Message::Start(wire::ImportCheckpointStart { name: name.into() });
     client
@@ -264,7 +267,8 @@ async fn namespace_holds_workloads_until_it_is_deleted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_schedule_needs_its_secret() {
     let (_lab, admin) = TestCluster::start_single().await;
-    let (mut client, name) = (BackupScheduleServiceClient::new(admin.clone()), "nightly");
+    let mut client = BackupScheduleServiceClient::new(admin.clone());
+    let name = "nightly";
     let spec = message!(BackupScheduleSpec {
         repository: "s3:https://s3.example.com/dray",
         secret: "restic",

@@ -105,7 +105,8 @@ async fn survivor_recovers_and_shuts_out_the_old_voters() {
 #[tokio::test(flavor = "multi_thread")]
 async fn scheduled_backups_are_rotated_and_failures_are_shown() {
     let mut lab = TestCluster::prepare(1, 500).started();
-    let (config, dir) = (lab.path("1.toml"), lab.data_dir(1).join("backups"));
+    let config = lab.path("1.toml");
+    let dir = lab.data_dir(1).join("backups");
     lab.kill(1);
     fs::write(
         &config,

@@ -69,7 +69,8 @@ async fn wiped_scheduler_cannot_vote() {
 #[tokio::test(flavor = "multi_thread")]
 async fn follower_with_stale_disk_is_quarantined() {
     let mut lab = TestCluster::start();
-    let (leader, follower) = (lab.leader().await, lab.follower().await);
+    let leader = lab.leader().await;
+    let follower = lab.follower().await;
     copy(&lab.data_dir(follower), &lab.path("old"));
     for name in ["a", "b"] {
         // The follower responds only once it has the entry, and by then it has acknowledged the previous one.

@@ -46,7 +46,8 @@ async fn lagging_follower_catches_up_from_snapshot() {
     );
     lab.run(late);
     until("the lagging follower to catch up", || async {
-        let (ahead, behind) = (applied(&lab, leader, leader).await, applied(&lab, leader, late).await);
+        let ahead = applied(&lab, leader, leader).await;
+        let behind = applied(&lab, leader, late).await;
         (behind >= ahead).then_some(())
     })
     .await;

@@ -64,7 +64,9 @@ async fn registry_is_found_under_any_spelling() {
     let (lab, admin) = TestCluster::start_single().await;
     live_node(&lab, "node-1").await;
     let mut client = RegistryServiceClient::new(admin.clone());
-    let (host, username, password) = (SPELLING.into(), "ann".into(), "hunter2".into());
+    let host = SPELLING.into();
+    let username = "ann".into();
+    let password = "hunter2".into();
     let settings = Some(wire::RegistrySettings { host, username, password, ..Default::default() });
     client.login_registry(wire::LoginRegistryRequest { settings, ..Default::default() }).await.unwrap();
     check_reads::<wire::Registry>(&admin, "registry.example.com").await;

@@ -60,7 +60,8 @@ pub(crate) fn text_below(path: &std::path::Path) -> String {
     if path.is_dir() {
         return fs::read_dir(path).unwrap().map(|entry| text_below(&entry.unwrap().path())).collect();
     }
-    let (bytes, mut unpacked) = (fs::read(path).unwrap(), Vec::new());
+    let bytes = fs::read(path).unwrap();
+    let mut unpacked = Vec::new();
     if let Some(start) = bytes.windows(4).position(|four| four == ZSTD_MAGIC) {
         // Ignore errors: the decoder fails on the bytes after the frame.
         let _ = zstd::stream::copy_decode(&bytes[start..], &mut unpacked);

@@ -78,7 +78,8 @@ async fn new_session_supersedes_old_one() {
 #[tokio::test(flavor = "multi_thread")]
 async fn attach_requires_leader_and_matching_certificate() {
     let lab = TestCluster::start();
-    let (leader, follower) = (lab.leader().await, lab.follower().await);
+    let leader = lab.leader().await;
+    let follower = lab.follower().await;
     let attach = async |scheduler, holder, node_name| -> Status {
         FakeAgent::attach_as(&lab, scheduler, holder, hello(node_name))
             .await

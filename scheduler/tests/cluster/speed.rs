@@ -137,7 +137,8 @@ async fn failover_time() {
     for replicas in 2..22 {
         let leader = lab.leader().await;
         let other = lab.follower().await;
-        let (mut client, channel) = (WorkloadServiceClient::new(lab.admin(other)), lab.admin(other));
+        let mut client = WorkloadServiceClient::new(lab.admin(other));
+        let channel = lab.admin(other);
         lab.kill(leader);
         let started = Instant::now();
         until("the next leader", || {

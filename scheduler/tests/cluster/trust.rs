@@ -40,7 +40,8 @@ async fn join(
     name: &str,
     key: &PrivateKey,
 ) -> Result<internal::JoinResponse, Status> {
-    let (secret, request) = (token.secret().clone(), key.request().unwrap());
+    let secret = token.secret().clone();
+    let request = key.request().unwrap();
     let request = internal::JoinRequest { secret, name: name.into(), request, ..Default::default() };
     JoinServiceClient::new(over).join(request).await.map(Response::into_inner)
 }
@@ -73,8 +74,10 @@ async fn next_renewal(agent: &mut FakeAgent) -> internal::Renewal {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn join_token_admits_one_machine() {
-    let (lab, (foreign, _)) = (TestCluster::start(), TestCluster::start_single().await);
-    let (key, other_key) = (PrivateKey::generate().unwrap(), PrivateKey::generate().unwrap());
+    let lab = TestCluster::start();
+    let (foreign, _) = TestCluster::start_single().await;
+    let key = PrivateKey::generate().unwrap();
+    let other_key = PrivateKey::generate().unwrap();
     let (id, token) = new_token(&lab, wire::JoinTokenKind::Node).await;
     let (_, foreign_token) = new_token(&foreign, wire::JoinTokenKind::Scheduler).await;
     let follower = channel(&lab, lab.follower().await, &token.credentials().unwrap());
@@ -161,7 +164,8 @@ async fn node_is_limited_approved_and_revoked() {
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_certificate_is_renewed_only_for_an_enrolled_key() {
     let (lab, _) = TestCluster::start_single().await;
-    let (key, node) = (PrivateKey::generate().unwrap(), Peer::Node("node-1".parse().unwrap()));
+    let key = PrivateKey::generate().unwrap();
+    let node = Peer::Node("node-1".parse().unwrap());
     let mut subject = CertificateSubject::new(node, Duration::ZERO);
     subject.expires_ms -= 60 * 24 * 3_600_000;
     let expired =

@@ -180,13 +180,16 @@ async fn no_call_reaches_into_another_namespace() {
 #[tokio::test(flavor = "multi_thread")]
 async fn revocation_ends_open_calls() {
     let lab = TestCluster::start();
-    let (admin, follower) = (lab.admin(lab.leader().await), lab.follower().await);
+    let admin = lab.admin(lab.leader().await);
+    let follower = lab.follower().await;
     let mut users = UserServiceClient::new(admin.clone());
     WorkloadServiceClient::new(admin.clone()).apply_workload(workload("db", 1)).await.unwrap();
-    let (kept, revoked) = (lab.put_user("ann", &["admin"]).await, lab.put_user("ann", &["admin"]).await);
+    let kept = lab.put_user("ann", &["admin"]).await;
+    let revoked = lab.put_user("ann", &["admin"]).await;
     let [kept, by_token] =
         [&kept, &revoked].map(|token| lab.anonymous(follower).with_token(&token.text).unwrap());
-    let (demoted, deleted) = (user_with(&lab, "bob", &["viewer"], follower).await, "dray://user/cid");
+    let demoted = user_with(&lab, "bob", &["viewer"], follower).await;
+    let deleted = "dray://user/cid";
     lab.put_user("cid", &["viewer"]).await;
     let identity = UserServiceClient::new(by_token.clone()).get_identity(wire::GetIdentityRequest {}).await;
     let identity = identity.unwrap().into_inner();

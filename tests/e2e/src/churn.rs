@@ -38,7 +38,8 @@ impl ConnectionChurn {
         let shared = Arc::new(Shared::default());
         let mut threads = Vec::new();
         for number in 0..clients {
-            let (netns, shared) = (netns.to_owned(), shared.clone());
+            let netns = netns.to_owned();
+            let shared = shared.clone();
             let client = move || run_client(&netns, address, number, &shared);
             threads.push(std::thread::Builder::new().name("dialling".into()).spawn(client)?);
         }

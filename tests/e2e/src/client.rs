@@ -87,7 +87,8 @@ impl CounterClient {
         let stop = Arc::new(AtomicBool::new(false));
         let tally = Arc::new(Mutex::new(ClientStats::default()));
         let thread = {
-            let (stop, tally) = (stop.clone(), tally.clone());
+            let stop = stop.clone();
+            let tally = tally.clone();
             std::thread::Builder::new().name("client".into()).spawn(move || count(&job, &stop, &tally))?
         };
         let counting = CounterClient { stop, tally, thread: Some(thread) };
@@ -188,7 +189,8 @@ fn run_requests(
     let deadline = Instant::now() + job.limit;
     let mut last = None;
     while !stop.load(Ordering::Relaxed) && Instant::now() < deadline {
-        let (at_us, started) = (now_us(), Instant::now());
+        let at_us = now_us();
+        let started = Instant::now();
         stream.write_all(request.as_bytes()).context("failed to send a request")?;
         let value = read_integer(&mut replies)?;
         let took = started.elapsed();

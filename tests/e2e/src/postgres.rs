@@ -134,7 +134,9 @@ fn after<'t>(text: &'t str, start: &str) -> Option<&'t str> {
 fn parse_slow_transaction(line: &str) -> Option<SlowReply> {
     let mut numbers = line.split(' ').map(|word| word.parse::<u64>().ok());
     let mut next = || numbers.next().flatten();
-    let (took_us, seconds, micros) = (next()?, next()?, next()?);
+    let took_us = next()?;
+    let seconds = next()?;
+    let micros = next()?;
     Some(SlowReply { at_us: (seconds * 1_000_000 + micros).checked_sub(took_us)?, took_us })
 }
 

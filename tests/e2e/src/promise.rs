@@ -104,7 +104,8 @@ impl fmt::Display for Report {
             longest_transaction,
             longest_outside,
         } = self;
-        let (seconds, websockets) = (took.as_secs(), load.websockets);
+        let seconds = took.as_secs();
+        let websockets = load.websockets;
         let Traffic { requests, messages, longest_ms, .. } = web;
         write!(
             f,
@@ -131,16 +132,19 @@ impl PostgresClient for Pgbench<'_> {
 
 /// Starts the workloads and their clients, calls `reboot`, and fails if a client has noticed more than a pause.
 pub fn check(site: &dyn Site, load: Load, reboot: impl FnOnce() -> Result<()>) -> Result<Report> {
-    let (address, pgbench) = (deploy(site, load)?, Pgbench(site));
+    let address = deploy(site, load)?;
+    let pgbench = Pgbench(site);
     // A busy emulated machine may be too slow for the clocks of the idle ones.
     let ca = wait::until("the ingress's CA", TIMEOUT, || site.clusterctl(&["ingress", "ca"], "").map(Some))?;
     let websockets = load.websockets.to_string();
     let outside = site.script(CALLED, &[])?;
     let web = site.script(shop::CLIENTS, &[&address, HOST, &ca, &websockets, "4", "0"])?;
     wait::until_ok("pgbench to start", TIMEOUT, || pgbench.shell("test -e /tmp/said").map(drop))?;
-    let (earlier, started) = (list::<Migration>(site, "migrations")?.len(), Instant::now());
+    let earlier = list::<Migration>(site, "migrations")?.len();
+    let started = Instant::now();
     reboot()?;
-    let (took, web) = (started.elapsed(), Traffic::check(&web()?)?);
+    let took = started.elapsed();
+    let web = Traffic::check(&web()?)?;
     let longest_outside = outside()?.parse()?;
     let summary =
         pgbench.shell("touch /tmp/stop; until [ -e /tmp/done ]; do sleep 0.2; done; cat /tmp/said")?;

@@ -61,8 +61,8 @@ impl Registry {
     }
 
     fn start(cluster: &Cluster, dir: &Path, port: u16, mut config: Value) -> Result<Registry> {
-        let (netns, address) =
-            (cluster.netns("client")?, (cluster.member("client")?.underlay(), port).into());
+        let netns = cluster.netns("client")?;
+        let address = (cluster.member("client")?.underlay(), port).into();
         config["version"] = json!(0.1);
         config["storage"] = json!({ "filesystem": { "rootdirectory": dir.join("storage") } });
         config["http"]["addr"] = json!(address);
@@ -118,8 +118,8 @@ impl Registry {
 
     /// Pushes a manifest or an index, and returns its descriptor.
     pub fn put_manifest(&self, reference: &str, manifest: &Value) -> Result<Value> {
-        let (format, bytes) =
-            (manifest["mediaType"].as_str().context("manifest has no mediaType")?, manifest.to_string());
+        let format = manifest["mediaType"].as_str().context("manifest has no mediaType")?;
+        let bytes = manifest.to_string();
         self.send_request(
             &format!("PUT /v2/{}", reference.replace(':', "/manifests/")),
             format,
@@ -130,7 +130,8 @@ impl Registry {
 
     /// Pushes a blob to the repository of `name:tag`, and returns its descriptor.
     pub fn put_blob(&self, reference: &str, format: &str, bytes: &[u8]) -> Result<Value> {
-        let (name, digest) = (reference.split(':').next().unwrap_or_default(), Digest::of(bytes));
+        let name = reference.split(':').next().unwrap_or_default();
+        let digest = Digest::of(bytes);
         if self.send_request(&format!("HEAD /v2/{name}/blobs/{digest}"), format, b"").is_err() {
             let response = self.send_request(&format!("POST /v2/{name}/blobs/uploads/"), format, b"")?;
             let location = response
@@ -143,8 +144,10 @@ impl Registry {
     }
 
     fn send_request(&self, request: &str, format: &str, body: &[u8]) -> Result<String> {
-        let (mut stream, host, length, mut response) =
-            (self.connect()?, self.address, body.len(), String::new());
+        let mut stream = self.connect()?;
+        let host = self.address;
+        let length = body.len();
+        let mut response = String::new();
         write!(
             stream,
             "{request} HTTP/1.0\r\nHost: {host}\r\nContent-Type: {format}\r\nContent-Length: {length}\r\n\r\n"

@@ -77,7 +77,8 @@ impl Soak {
         tally: &mut SoakResults,
         on_progress: &mut dyn FnMut(&SoakResults),
     ) -> Result<u64> {
-        let (mut seed, mut started) = (first, false);
+        let mut seed = first;
+        let mut started = false;
         let ran = with_disks(self.name, SIZE, DISK_MIB, |cluster| {
             cluster.node_names().iter().try_for_each(|node| cluster.configure(node, THICK_VOLUMES))?;
             let mut workloads = SoakWorkloads::start(cluster)?;

@@ -43,7 +43,8 @@ pub fn speed(to: &str, how_long: Duration) -> Result<NetworkSpeed> {
 }
 
 fn connects(to: SocketAddr, how_long: Duration) -> Result<f64> {
-    let (started, mut count) = (Instant::now(), 0_u32);
+    let started = Instant::now();
+    let mut count = 0_u32;
     while started.elapsed() < how_long {
         let mut stream = TcpStream::connect_timeout(&to, REPLY_TIMEOUT)?;
         // Close with RST. Otherwise each port stays in TIME_WAIT for a minute, until none are left.
@@ -68,7 +69,8 @@ fn throughput(to: SocketAddr, how_long: Duration) -> Result<f64> {
         }
         sender.shutdown(Shutdown::Write)
     });
-    let (mut block, mut bytes) = (vec![0; BLOCK], 0);
+    let mut block = vec![0; BLOCK];
+    let mut bytes = 0;
     while started.elapsed() < how_long {
         bytes += stream.read(&mut block)?;
     }
@@ -85,7 +87,9 @@ pub fn benchmark_dns(server: SocketAddr, name: &str, how_long: Duration) -> Resu
     let socket = UdpSocket::bind(("0.0.0.0", 0))?;
     socket.set_read_timeout(Some(Duration::from_secs(1)))?;
     socket.connect(server)?;
-    let (started, mut took, mut answer) = (Instant::now(), Vec::new(), [0; 512]);
+    let started = Instant::now();
+    let mut took = Vec::new();
+    let mut answer = [0; 512];
     while took.is_empty() || started.elapsed() < how_long {
         let asked = Instant::now();
         socket.send(&encode_query(name))?;

@@ -107,7 +107,8 @@ fn run_per_request(to: SocketAddr, how_long: Duration) -> Result<EchoStats> {
     let mut stats = EchoStats { peers: vec![to], ..EchoStats::default() };
     let ends = Instant::now() + how_long;
     while Instant::now() < ends && stats.errors.len() < ERRORS_MAX {
-        let (started, at) = (Instant::now(), stats.connections);
+        let started = Instant::now();
+        let at = stats.connections;
         let number = stats.rounds.to_be_bytes();
         let mut answer = [0; 8];
         let answered = TcpStream::connect_timeout(&to, REPLY_TIMEOUT).and_then(|mut stream| {

@@ -36,7 +36,8 @@ pub fn run(input: &[u8]) -> Result<()> {
 }
 
 fn restore_spec(dir: &Path) -> Result<RestoreSpec> {
-    let (images, root) = (dir.join("images"), dir.join("root"));
+    let images = dir.join("images");
+    let root = dir.join("root");
     fs::create_dir(&images)?;
     fs::create_dir_all(root.join("run"))?;
     std::os::unix::fs::symlink("/run", root.join("var"))?;

@@ -31,7 +31,9 @@ fn two_rounds(dir: &Path) -> Result<Vec<Vec<u8>>> {
     fs::hard_link(dir.join("sparse"), dir.join("linked"))?;
     symlink("../canary", dir.join("escape"))?;
     symlink("..", dir.join("parent"))?;
-    let (mut sender, mut first, mut second) = (TreeSender::open(dir)?, Vec::new(), Vec::new());
+    let mut sender = TreeSender::open(dir)?;
+    let mut first = Vec::new();
+    let mut second = Vec::new();
     sender.send(&mut first, TreeState::Live, &[])?;
     fs::remove_file(dir.join("subdir/deleted"))?;
     fs::write(dir.join("sparse"), "shorter")?;
@@ -51,7 +53,8 @@ fn payloads(mut stream: &[u8]) -> Vec<Vec<u8>> {
 }
 
 fn encode(payloads: &[&[u8]]) -> Vec<u8> {
-    let (mut stream, mut digest) = (Vec::new(), ring::digest::Context::new(&ring::digest::SHA256));
+    let mut stream = Vec::new();
+    let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
     for payload in payloads {
         let length = u32::try_from(payload.len()).expect("a short input");
         let header = [length, crc32fast::hash(payload)].map(u32::to_le_bytes).concat();

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 /// Runs `work` on an empty directory, and panics if it changes the directory's parent or its sibling `canary`.
 pub(crate) fn confined<T>(work: impl FnOnce(&Path) -> T) -> T {
     let parent = tempfile::tempdir().expect("create a temporary directory");
-    let (dir, canary) = (parent.path().join("work"), parent.path().join("canary"));
+    let dir = parent.path().join("work");
+    let canary = parent.path().join("canary");
     fs::create_dir(&dir).expect("create the work directory");
     fs::write(&canary, "intact").expect("create the canary");
     let before = (state(parent.path()), state(&canary));

@@ -21,14 +21,17 @@ pub fn run(input: &[u8]) -> Result<()> {
 }
 
 fn stack(store: &ImageStore, archives: &[Vec<u8>]) -> Result<()> {
-    let (reference, base) = ("fuzz:1".parse()?, &*archives[0]);
+    let reference = "fuzz:1".parse()?;
+    let base = &*archives[0];
     let options = ImportOptions { max_bytes: LIMITS.max_bytes, ..ImportOptions::default() };
     let mut top = match store.import(base, &options).ok().and_then(|mut images| images.pop()) {
         Some(imported) => imported,
         None => store.import_rootfs(base, reference, &ImageConfig::default(), &options)?,
     };
     for layer in &archives[1..] {
-        let (created, created_by, comment) = ("2026-01-01T00:00:00Z".into(), String::new(), String::new());
+        let created = "2026-01-01T00:00:00Z".into();
+        let created_by = String::new();
+        let comment = String::new();
         let commit = CommitOptions { reference: top.reference, created, created_by, comment };
         top = store.commit(&top.image, &**layer, &commit)?;
     }
@@ -69,7 +72,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
 
 /// Returns the archive of an image with one layer.
 fn save(dir: &Path, layer: &[u8]) -> Result<Vec<u8>> {
-    let (store, mut saved) = (ImageStore::open(dir)?, Vec::new());
+    let store = ImageStore::open(dir)?;
+    let mut saved = Vec::new();
     let one =
         store.import_rootfs(layer, "saved:1".parse()?, &ImageConfig::default(), &ImportOptions::default())?;
     store.save(&one.image, &one.reference, &mut saved)?;

@@ -19,7 +19,8 @@ struct Record<'a>([u64; 3], &'a [u8]);
 pub fn run(input: &[u8]) -> Result<()> {
     let records: Vec<_> = parts::split(input).into_iter().filter_map(Record::parse).collect();
     scratch::confined(|dir| {
-        let (image, replica_dir) = (dir.join("image"), dir.join("replica"));
+        let image = dir.join("image");
+        let replica_dir = dir.join("replica");
         fs::create_dir(&replica_dir)?;
         let mut receiver = BlockReceiver::open(&image, VOLUME_BYTES_MAX)?;
         let mut replica = [LocalReplica::open(&replica_dir, VOLUME_BYTES_MAX, ReplicaLink::default())?];
@@ -27,7 +28,8 @@ pub fn run(input: &[u8]) -> Result<()> {
         let mut model = Vec::new();
         for round in records.split_inclusive(|record| record.0[0] == END) {
             let stream = encode(round);
-            let (applied, received) = (receiver.apply(&*stream), replica[0].receive(&*stream));
+            let applied = receiver.apply(&*stream);
+            let received = replica[0].receive(&*stream);
             assert!(fs::metadata(&image)?.len() <= VOLUME_BYTES_MAX, "the volume exceeds its limit");
             assert_eq!(applied.is_ok(), received.is_ok(), "{applied:?}, but {received:?}");
             let completes_snapshot = received?.completes_snapshot;
@@ -83,9 +85,11 @@ impl<'a> Record<'a> {
 }
 
 fn encode(round: &[Record<'_>]) -> Vec<u8> {
-    let (mut stream, mut all) = (Vec::new(), 0);
+    let mut stream = Vec::new();
+    let mut all = 0;
     for record in round {
-        let (header, data) = (header(record.0), record.data());
+        let header = header(record.0);
+        let data = record.data();
         let seed = XxHash3_64::oneshot_with_seed(if record.0[0] == END { all } else { 0 }, &header);
         let checksum = XxHash3_64::oneshot_with_seed(seed, &data).to_le_bytes();
         all = XxHash3_64::oneshot_with_seed(all, &checksum);

@@ -19,7 +19,8 @@ type Imports = BTreeMap<String, BTreeSet<String>>;
 /// If a source file can't be read or parsed.
 #[must_use]
 pub fn violations(src: &Path) -> Vec<String> {
-    let (mut imports, mut violations) = (Imports::new(), Vec::new());
+    let mut imports = Imports::new();
+    let mut violations = Vec::new();
     let reexports = reexports(&std::fs::read_to_string(src.join("lib.rs")).unwrap_or_default());
     for path in sources(src) {
         let module = module_of(path.strip_prefix(src).unwrap_or(&path));
@@ -55,8 +56,8 @@ fn siblings_above(one: &[String], other: &[String]) -> Option<(String, String)> 
 
 /// The shortest path of imports from a module back to itself.
 fn cycle(imports: &Imports, start: &str) -> Option<String> {
-    let (mut paths, mut seen) =
-        (std::collections::VecDeque::from([(start, start.to_owned())]), BTreeSet::new());
+    let mut paths = std::collections::VecDeque::from([(start, start.to_owned())]);
+    let mut seen = BTreeSet::new();
     while let Some((module, path)) = paths.pop_front() {
         for next in imports.get(module).into_iter().flatten().filter(|next| seen.insert(*next)) {
             let path = format!("{path} -> {next}");

@@ -154,7 +154,8 @@ impl RewrittenFiles {
 /// Rewrites a file in one of three ways, depending on `round`: rename over it, overwrite it in place, or
 /// delete and recreate it.
 fn rewrite(dir: &Path, number: usize, content: &[u8], round: u64) -> Result<()> {
-    let (path, draft) = (dir.join(number.to_string()), dir.join("draft"));
+    let path = dir.join(number.to_string());
+    let draft = dir.join("draft");
     match round % 3 {
         1 => {
             fs::write(&draft, content)?;

@@ -107,7 +107,8 @@ impl Slice {
     fn check(&self) -> Result<()> {
         for (number, (found, generation)) in self.pages.iter().zip(&self.generations).enumerate() {
             if *found != page(number, *generation) {
-                let (at, was) = (found[0], found[1]);
+                let at = found[0];
+                let was = found[1];
                 anyhow::bail!(
                     "expected page {number} at generation {generation}, found page {at} at generation {was}"
                 );
@@ -127,7 +128,8 @@ fn page(number: usize, generation: u64) -> [u64; WORDS] {
         state = state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
         *word = state;
     }
-    (words[0], words[1]) = (number as u64, generation);
+    words[0] = number as u64;
+    words[1] = generation;
     words
 }
 

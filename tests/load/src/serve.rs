@@ -110,7 +110,8 @@ pub(crate) fn listen(load: &Arc<Load>) -> Result<()> {
     *locked(&load.backlog_listener) = Some(unserved);
     echo_lines(any(TCP_ECHO_PORT)?)?;
     for stream in any(PORT)?.incoming() {
-        let (load, stream) = (load.clone(), stream?);
+        let load = load.clone();
+        let stream = stream?;
         std::thread::spawn(move || {
             if let Err(error) = serve_connection(&load, stream) {
                 eprintln!("{error:#}");

@@ -29,7 +29,8 @@ impl UnixSocketPairs {
         let bound = UnixDatagram::bind(path).context(path)?;
         let sender = UnixDatagram::unbound()?;
         sender.connect(path)?;
-        let (stream, datagram) = (UnixStream::pair()?, UnixDatagram::pair()?);
+        let stream = UnixStream::pair()?;
+        let datagram = UnixDatagram::pair()?;
         let mut pairs = UnixSocketPairs { stream, datagram, named: (sender, bound), round: 0 };
         pairs.send()?;
         Ok(pairs)
@@ -97,7 +98,8 @@ fn run_echo_client(mut stream: TcpStream, progress: &Mutex<Progress>) -> Result<
         );
         ensure!(line.trim_end() == number.to_string(), "received {line:?}, expected {number}");
         let mut progress = locked(progress);
-        (progress.lines, progress.at) = (number + 1, Instant::now());
+        progress.lines = number + 1;
+        progress.at = Instant::now();
         drop(progress);
         std::thread::sleep(Duration::from_millis(2));
     }

@@ -209,7 +209,8 @@ impl InvariantChecker {
     ) -> Result<(), InvariantViolation> {
         let mut ran: BTreeMap<TaskId, Vec<String>> = BTreeMap::new();
         for node in nodes.values_mut() {
-            let (from_ms, to_ms) = (node.clock.local(from_ms), node.clock.local(to_ms));
+            let from_ms = node.clock.local(from_ms);
+            let to_ms = node.clock.local(to_ms);
             for (id, container) in &mut node.kernel.containers {
                 if std::mem::take(&mut container.fetched) {
                     self.fetched += u64::from(container.state == ContainerState::Running);
@@ -219,7 +220,8 @@ impl InvariantChecker {
                 ran.entry(id.task.clone()).or_default().push(format!("node-{}", node.id));
                 let seen = self.seen.insert(container.execution_id, container.counter).unwrap_or(0);
                 if count < seen {
-                    let (task, node) = (id.task.clone(), format!("node-{}", node.id));
+                    let task = id.task.clone();
+                    let node = format!("node-{}", node.id);
                     return Err(InvariantViolation::ProgressLost { task, node, count, seen });
                 }
             }
@@ -405,7 +407,8 @@ impl InvariantChecker {
         let previous =
             self.migrations.insert(migration.id, TrackedMigration { phase: migration.phase, ..known });
         if previous.is_none_or(|before| before.phase != migration.phase) {
-            let (source, target) = (migration.source.clone(), migration.target.clone());
+            let source = migration.source.clone();
+            let target = migration.target.clone();
             self.entered.push(PhaseChange { phase: migration.phase, source, target });
         }
         if known.phase >= MigrationPhase::Committed {
@@ -616,7 +619,8 @@ fn every_checkpoint_is_somewhere(
             !nodes.values().any(has) && !exempt.contains(&one.name)
         };
         if let Some(lost) = chain(state, checkpoint).find(is_lost) {
-            let (checkpoint, lost) = (checkpoint.name.clone(), lost.name.clone());
+            let checkpoint = checkpoint.name.clone();
+            let lost = lost.name.clone();
             return Err(InvariantViolation::CheckpointLost { checkpoint, lost });
         }
     }

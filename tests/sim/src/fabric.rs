@@ -227,7 +227,8 @@ impl Fabric {
 
     /// Sends a message on a session's ordered stream. A loss breaks that direction of the stream permanently.
     pub fn stream(&mut self, session: u64, from: Host, to: Host, packet: Packet) {
-        let (now_ms, reaches) = (self.now_ms, self.reaches(from, to));
+        let now_ms = self.now_ms;
+        let reaches = self.reaches(from, to);
         let breaks = !reaches || self.rng.chance(self.fault_rates.breaks);
         let delay = self.rng.delay(1..6, 6..400);
         let stream = self.streams.entry((session, upward(&packet))).or_default();

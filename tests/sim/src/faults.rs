@@ -125,7 +125,8 @@ impl PhaseFault {
 
     /// Returns the fault to inject if a migration has just entered the awaited phase.
     fn fault_for(self, entered: &PhaseChange, leader: Option<u64>) -> Option<Fault> {
-        let (source, target) = (number_of(&entered.source)?, number_of(&entered.target)?);
+        let source = number_of(&entered.source)?;
+        let target = number_of(&entered.target)?;
         if entered.phase != self.phase {
             return None;
         }

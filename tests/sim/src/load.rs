@@ -199,7 +199,8 @@ impl ClusterModel {
 
     /// Runs one balancing round, completes its migrations, and returns them.
     pub fn balance(&mut self) -> Vec<Migration> {
-        let (loads, mut done) = (self.loads(), Vec::new());
+        let loads = self.loads();
+        let mut done = Vec::new();
         for op in self.balancer.round(&self.state, &loads, self.now_ms) {
             let planned = if let Op::Rebalance { chosen, .. } = &op { chosen.len() } else { 0 };
             if let Reply::Migrations { ids } = self.apply(op).expect("the balancer's command is accepted") {
@@ -212,7 +213,9 @@ impl ClusterModel {
     }
 
     fn complete(&mut self, migration: &Migration) {
-        let (id, source, target) = (migration.id, &migration.source, &migration.target);
+        let id = migration.id;
+        let source = &migration.source;
+        let target = &migration.target;
         self.must(Op::ReserveMigration {
             id,
             limits: [source, target].map(|node| (node.clone(), u32::MAX)).into(),
@@ -258,7 +261,8 @@ impl DayTrace {
     /// Replays the trace, balancing after each step. The resulting placement must then serve the next step's
     /// demand.
     pub fn replay(&self, mode: dray_model::balancer::BalancerMode) -> Replay {
-        let (mut model, mut replay) = (ClusterModel::default(), Replay::default());
+        let mut model = ClusterModel::default();
+        let mut replay = Replay::default();
         (0..self.nodes).for_each(|_| model.add_node(self.cores * 1000, 1 << 50, CountedResources::new()));
         model.must(Op::ConfigureBalancer { mode: Some(mode), eagerness: None, quiet_hours: None });
         for (index, node) in self.start.iter().enumerate() {

@@ -24,7 +24,9 @@ fn main() -> ExitCode {
 }
 
 fn parse(arguments: &[String]) -> Option<(u64, u64, bool)> {
-    let (mut first, mut seeds, mut trace) = (1, None, false);
+    let mut first = 1;
+    let mut seeds = None;
+    let mut trace = false;
     let mut words = arguments.iter();
     while let Some(word) = words.next() {
         match word.as_str() {

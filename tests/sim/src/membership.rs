@@ -66,7 +66,8 @@ fn durable_state(scheduler: &Scheduler) -> Option<&State> {
 /// Whether member `id` would answer a status request from the machine `asker`.
 fn is_available(world: &World, asker: u64, id: u64) -> bool {
     let scheduler = &world.schedulers[&machine_of(id)];
-    let (from, to) = (Host::Scheduler(asker), Host::Scheduler(scheduler.id));
+    let from = Host::Scheduler(asker);
+    let to = Host::Scheduler(scheduler.id);
     let has_data = scheduler.state().is_some_and(|state| state.identity().cluster().is_some());
     has_data && world.fabric.reaches(from, to) && world.fabric.reaches(to, from)
 }

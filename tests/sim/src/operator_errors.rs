@@ -144,11 +144,12 @@ fn keep_newest(world: &mut World) {
     };
     for scheduler in schedulers.values() {
         let Some(replica) = &scheduler.replica else { continue };
-        let (identity, last) = (replica.state().identity(), replica.last_entry());
+        let identity = replica.state().identity();
+        let last = replica.last_entry();
         let kept = operator_errors.newest_log.as_ref().filter(|(identity, _)| is_complete(identity));
         if is_complete(identity) && kept.is_none_or(|(_, kept)| last >= *kept) {
-            (operator_errors.newest, operator_errors.newest_log) =
-                (scheduler.copy_disk(), Some((identity.clone(), last)));
+            operator_errors.newest = scheduler.copy_disk();
+            operator_errors.newest_log = Some((identity.clone(), last));
         }
     }
 }

@@ -43,7 +43,8 @@ impl ReplicaCheck {
             let first = group.first().clone();
             let broken = |rule| InvariantViolation::Replica { task: first.id.task.clone(), rule };
             is_one_snapshot_on_one_node(&group, nodes).map_err(broken)?;
-            let (complete, is_replicated) = (group.complete_replica().cloned(), group.policy().is_some());
+            let complete = group.complete_replica().cloned();
+            let is_replicated = group.policy().is_some();
             let written = complete.as_ref().and_then(|replica| read(nodes, &replica.node, &replica.dir));
             let now = SeenGroup { first: first.clone(), complete, written, is_replicated };
             // A user may have deleted the volume that was the first.

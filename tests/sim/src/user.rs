@@ -123,7 +123,8 @@ impl User {
         }
         if !self.imported {
             self.importing = self.number + 1;
-            let (reference, digest) = ("app:1".into(), "sha256:a".into());
+            let reference = "app:1".into();
+            let digest = "sha256:a".into();
             self.submit(
                 Op::ImportImage(ImportedImage {
                     node: name(1),
@@ -218,7 +219,8 @@ impl User {
                 Op::AbortMigration { id, failure: "cancelled by the user".into() }
             }
             13 => {
-                let (task, reason) = (some_task(fabric.rng.range(0..4)), "rebalance".into());
+                let task = some_task(fabric.rng.range(0..4));
+                let reason = "rebalance".into();
                 let chosen =
                     vec![dray_scheduler_core::command::PlannedMigration { task, target: node, reason }];
                 Op::Rebalance { trigger: RebalanceTrigger::User(1), chosen }
@@ -241,7 +243,8 @@ impl User {
         let known = fabric.rng.pick(&self.checkpoints).filter(|_| fabric.rng.chance(600));
         let Some(name) = known else {
             let base = fabric.rng.pick(&self.checkpoints).filter(|_| fabric.rng.chance(400));
-            let (task, leave_running) = (some_task(fabric.rng.range(0..4)), fabric.rng.chance(700));
+            let task = some_task(fabric.rng.range(0..4));
+            let leave_running = fabric.rng.chance(700);
             return Op::CreateCheckpoint(CheckpointRequest {
                 task,
                 name: None,

@@ -271,7 +271,8 @@ impl World {
     /// Runs until the cluster has reached its desired state and acknowledged one more write. Fails after
     /// `CONVERGENCE_TIMEOUT_MS`.
     pub(crate) fn converge(&mut self) -> Result<(), InvariantViolation> {
-        let (end_ms, written) = (self.fabric.now_ms + CONVERGENCE_TIMEOUT_MS, self.user.acknowledged);
+        let end_ms = self.fabric.now_ms + CONVERGENCE_TIMEOUT_MS;
+        let written = self.user.acknowledged;
         loop {
             self.run_until(self.fabric.now_ms + 500)?;
             let what = unconverged(&self.schedulers, &self.nodes);

@@ -149,7 +149,8 @@ fn step(model: &mut ClusterModel, workloads: &[Workload]) {
 
 /// Whether running `task` on `node` violates a required node affinity or anti-affinity rule.
 fn violates_constraint(model: &ClusterModel, workloads: &[Workload], task: &TaskId, node: &NodeName) -> bool {
-    let (own, rule) = (index_of(task.workload.as_str()), |index: usize| workloads[index].rule);
+    let own = index_of(task.workload.as_str());
+    let rule = |index: usize| workloads[index].rule;
     let others = model
         .state
         .tasks_on(node)

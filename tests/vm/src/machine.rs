@@ -71,7 +71,8 @@ pub struct Machine {
 impl Machine {
     /// Creates a powered-off VM with a fresh disk. `number` must be between 1 and 9.
     pub fn new(number: u8, size: VmSpec, paths: &VmPaths) -> Result<Machine> {
-        let (name, address) = (format!("machine-{number}"), format!("10.99.0.{number}"));
+        let name = format!("machine-{number}");
+        let address = format!("10.99.0.{number}");
         let machine = Machine {
             name,
             address,

@@ -113,7 +113,8 @@ fn run(tier: Tier, repository: &Path, tests: Option<&Path>, only: &[String], hol
     let mut lab = prepare(tier.size(), repository, tests, dir.path())?;
     let machines = lab.cluster.machines.len();
     println!("vm: {machines} machines are up ({})", format_times(started.elapsed(), lab.cluster.cpu_time()));
-    let (mut passed, mut failed) = (0, 0);
+    let mut passed = 0;
+    let mut failed = 0;
     for (number, step) in tier.steps().iter().enumerate() {
         let wanted = only.is_empty() || only.iter().any(|word| step.name.contains(word));
         match number < tier.setup_steps() || wanted {
@@ -135,7 +136,8 @@ fn run(tier: Tier, repository: &Path, tests: Option<&Path>, only: &[String], hol
 
 /// Runs one step, prints its result, and returns whether it passed.
 fn run_step(lab: &mut VmTestEnv, step: &TestStep) -> bool {
-    let (started, used) = (Instant::now(), lab.cluster.cpu_time());
+    let started = Instant::now();
+    let used = lab.cluster.cpu_time();
     let result = (step.run)(lab);
     let took = format_times(started.elapsed(), lab.cluster.cpu_time().saturating_sub(used));
     match &result {

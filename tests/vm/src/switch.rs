@@ -44,9 +44,11 @@ pub fn connect(sockets: &[NicSockets]) -> Result<()> {
     for (number, (socket, outbox)) in sockets.iter().zip(outboxes).enumerate() {
         let port = UnixDatagram::bind(&socket.port)
             .with_context(|| format!("failed to bind switch port {}", socket.port.display()))?;
-        let (sender, machine) = (port.try_clone()?, socket.machine.clone());
+        let sender = port.try_clone()?;
+        let machine = socket.machine.clone();
         std::thread::spawn(move || outbox.iter().for_each(|frame| drop(sender.send_to(&frame, &machine))));
-        let (queues, table) = (queues.clone(), table.clone());
+        let queues = queues.clone();
+        let table = table.clone();
         std::thread::spawn(move || forward(&port, number, &queues, &table));
     }
     Ok(())

@@ -266,7 +266,8 @@ fn health_command(test: &Node) -> Result<Option<Node>> {
 
 fn probe(check: &Node, command: Node) -> Result<Node> {
     let time = |key| Ok(check.find(key).map(units::duration).transpose()?.filter(|time| !time.is_zero()));
-    let (interval, timeout) = (time("interval")?.unwrap_or(DEFAULT_HEALTH_INTERVAL), time("timeout")?);
+    let interval = time("interval")?.unwrap_or(DEFAULT_HEALTH_INTERVAL);
+    let timeout = time("timeout")?;
     // A probe's timeout can't exceed its interval, so raise the interval rather than shorten the configured
     // timeout.
     let every = interval.max(timeout.unwrap_or_default());

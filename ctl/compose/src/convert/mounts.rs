@@ -106,7 +106,8 @@ fn source<'a>(mount: &'a Node, service: &Node) -> Result<MountSource<'a>> {
 }
 
 fn bind_source(source: &Node, service: &Node) -> Result<MountSource<'static>> {
-    let (path, project) = (source.path()?, &source.location.file.dir);
+    let path = source.path()?;
+    let project = &source.location.file.dir;
     let is_in_project = path.starts_with(project) && project.parent().is_some();
     Ok(if source.text()?.starts_with('/') && !is_in_project {
         MountSource::HostPath(path)

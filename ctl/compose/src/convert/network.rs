@@ -15,7 +15,8 @@ pub(super) fn connect(
     spec: &mut Node,
 ) -> Result {
     let own: Vec<_> = group.active().flat_map(networks).collect();
-    let (mut is_open, mut is_sealed) = (false, true);
+    let mut is_open = false;
+    let mut is_sealed = true;
     for (name, node) in &own {
         let definition = match cx.defined("networks", name, node) {
             Err(_) if *name == DEFAULT => &Node::default(),

@@ -161,7 +161,8 @@ pub(super) fn environment(cx: &mut Context<'_>, service: &Service<'_>, to: &mut 
 }
 
 fn from_files(cx: &mut Context<'_>, service: &Service<'_>) -> Result<BTreeMap<String, Node>> {
-    let (mut all, mut known) = (BTreeMap::new(), cx.merged.variables.clone());
+    let mut all = BTreeMap::new();
+    let mut known = cx.merged.variables.clone();
     for file in service.node.items_at("env_file")? {
         let path = file.required("path")?.path()?;
         if !path.exists() && !file.find("required").map_or(Ok(true), Node::flag)? {

@@ -78,7 +78,8 @@ pub(super) fn topological_sort<'n, T>(
         let awaited =
             |at: usize| (0..left.len()).find_map(|next| Some((next, waits_for(&left[at], &left[next])?)));
         // Follow dependencies from the first item until reaching one that has none, or a cycle.
-        let (mut way, mut at) = (Vec::new(), 0);
+        let mut way = Vec::new();
+        let mut at = 0;
         while let Some((next, node)) = awaited(at) {
             way.push(at);
             if let Some(begin) = way.iter().position(|seen| *seen == next) {

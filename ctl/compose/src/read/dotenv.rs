@@ -9,7 +9,8 @@ use std::path::Path;
 /// Parses an env file. Values may reference `outer` variables and variables from earlier lines.
 pub(crate) fn parse(path: &Path, text: &str, outer: &Variables) -> Result<Variables> {
     let text = text.replace("\r\n", "\n");
-    let (mut found, mut known) = (Variables::new(), outer.clone());
+    let mut found = Variables::new();
+    let mut known = outer.clone();
     let mut rest = text.trim_start();
     while !rest.is_empty() {
         let before = &text[..text.len() - rest.len()];
@@ -73,7 +74,8 @@ fn take_until<'t>(rest: &mut &'t str, ends: &[char]) -> &'t str {
 /// Consumes a quoted, possibly multi-line value of an env file. In the result, literal dollar signs are
 /// escaped as `$$` so that interpolation leaves them alone.
 fn quoted(rest: &mut &str, quote: char) -> Option<String> {
-    let (mut chars, mut value) = (rest[1..].chars(), String::new());
+    let mut chars = rest[1..].chars();
+    let mut value = String::new();
     loop {
         match chars.next()? {
             c if c == quote => break,

@@ -125,7 +125,8 @@ fn merging(tag: Option<&Tag>, location: &SourceLocation) -> Result<MergeMode> {
 
 /// Pairs up a YAML mapping's alternating keys and values. Explicit keys override those merged in with `<<`.
 fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>> {
-    let (mut entries, mut inherited) = (Vec::new(), Vec::new());
+    let mut entries = Vec::new();
+    let mut inherited = Vec::new();
     let mut lines = BTreeMap::new();
     let mut children = children.into_iter();
     while let (Some(key), Some(value)) = (children.next(), children.next()) {

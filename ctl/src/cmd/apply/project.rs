@@ -81,7 +81,8 @@ async fn check_external(
     let first = if is_new { format!("`clusterctl namespace create {within}`, then ") } else { String::new() };
     let mut problems = Vec::new();
     for wanted in &project.external {
-        let (kind, name) = (wanted.kind().to_lowercase(), wanted.name());
+        let kind = wanted.kind().to_lowercase();
+        let name = wanted.name();
         let full = namespace::qualify(name, within);
         let is_defined = manifests.all.iter().any(|one| one.kind() == kind && one.name() == full);
         if !is_defined && find(client, kind.parse()?, &full).await?.is_none() {
@@ -113,7 +114,8 @@ pub(crate) async fn check_owner(
     check_secrets(client, project, manifests).await?;
     let mut problems = Vec::new();
     for existing in client.list::<Workload>(&Selection::default().in_namespace(&project.name)).await? {
-        let (name, labels) = (&existing.metadata().name, &existing.metadata().labels);
+        let name = &existing.metadata().name;
+        let labels = &existing.metadata().labels;
         let is_own = labels.get(PROJECT_LABEL) == Some(&project.name);
         let is_deleting = existing.status.as_ref().is_some_and(|status| status.deleting);
         match service(project, name) {
@@ -144,8 +146,8 @@ async fn check_secrets(client: &Client, project: &Project, manifests: &Manifests
 /// Returns the volumes that an earlier deletion has kept of the services in a Compose project's files.
 pub(crate) async fn kept_volumes(client: &Client, project: &Project) -> anyhow::Result<ObjectSelection> {
     let within = Selection::default().in_namespace(&project.name);
-    let (workloads, volumes) =
-        (client.list::<Workload>(&within).await?, client.list::<Volume>(&within).await?);
+    let workloads = client.list::<Workload>(&within).await?;
+    let volumes = client.list::<Volume>(&within).await?;
     let is_kept = |volume: &&Volume| {
         let owner =
             volume.name().parse::<VolumeId>().map(|id| String::from(id.task.workload)).unwrap_or_default();

@@ -105,7 +105,8 @@ fn split_field(field: &str) -> Option<(usize, &str)> {
 }
 
 fn stale(manifest: &Manifest) -> ManifestProblem {
-    let (kind, name) = (manifest.kind(), manifest.name());
+    let kind = manifest.kind();
+    let name = manifest.name();
     let text = format!(
         "{kind}/{name} has been modified since this manifest was read; run `clusterctl diff` to see the \
          changes, or remove `metadata.etag` to apply it anyway"

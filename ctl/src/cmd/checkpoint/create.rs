@@ -63,7 +63,9 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     if args.dry_run || !args.wait.is_enabled() {
         let how = if args.dry_run { "can be created" } else { "started" };
         if args.output.is_human_readable() {
-            let (name, task, node) = (started.name(), task(&started), &started.node);
+            let name = started.name();
+            let task = task(&started);
+            let node = &started.node;
             // The name in a dry-run response isn't the one that a real checkpoint would get.
             let what = if args.dry_run { "a checkpoint".into() } else { format!("checkpoint/{name}") };
             out.line(format_args!("{what} {how}: {task} on {node}"))?;
@@ -137,7 +139,8 @@ async fn wait_until_finished(
 fn progress_message(checkpoint: &Checkpoint) -> Option<String> {
     match checkpoint.phase() {
         CheckpointPhase::Taking | CheckpointPhase::Unspecified => {
-            let (name, node) = (checkpoint.name(), &checkpoint.node);
+            let name = checkpoint.name();
+            let node = &checkpoint.node;
             Some(format!("{node} is creating checkpoint/{name} of {}", task(checkpoint)))
         }
         CheckpointPhase::Ready | CheckpointPhase::Failed => None,
@@ -146,7 +149,8 @@ fn progress_message(checkpoint: &Checkpoint) -> Option<String> {
 
 fn summary(out: &mut Printer, checkpoint: &Checkpoint) -> anyhow::Result<()> {
     let Checkpoint { node, failure, .. } = checkpoint;
-    let (name, task) = (checkpoint.name(), task(checkpoint));
+    let name = checkpoint.name();
+    let task = task(checkpoint);
     if checkpoint.phase() == CheckpointPhase::Failed {
         out.warning(format_args!("checkpoint/{name} of {task} failed: {}", reason(failure)));
         if failure.lines().nth(1).is_some() {

@@ -221,7 +221,8 @@ async fn probe(context: &ClusterContext, server: Vec<String>) -> Result<Client> 
 
 /// Saves a context as the current one, and returns its name. Only one that works replaces another.
 fn save_context(new: ClusterContext, name: Option<&str>, works: bool) -> Result<String> {
-    let (mut config, name) = (ClientConfig::load()?, name.unwrap_or(DEFAULT_CONTEXT));
+    let mut config = ClientConfig::load()?;
+    let name = name.unwrap_or(DEFAULT_CONTEXT);
     let names = (1..).map(|number| if number == 1 { name.to_owned() } else { format!("{name}-{number}") });
     let is_usable = |name: &String| config.get(name).ok().is_none_or(|old| works && old.is_renewed_by(&new));
     let name = names.into_iter().find(is_usable).context("no name is free")?;

@@ -84,7 +84,8 @@ pub(super) async fn rotate(
     connection: &Connection,
     out: &mut Printer,
 ) -> Result<ExitCode> {
-    let (client, request) = (&connection.client()?, RotateClusterKeyRequest { validate_only: false });
+    let client = &connection.client()?;
+    let request = RotateClusterKeyRequest { validate_only: false };
     let Cluster { cluster_id, schedulers, key_rotation, .. } = best_status(client).await?.1;
     if let Some(down) = schedulers.iter().find(|one| !one.reachable && key_rotation.is_empty()) {
         bail!("a rotation needs all schedulers; start or remove scheduler {}", down.id);
@@ -181,7 +182,8 @@ mod tests {
     #[test]
     fn only_a_later_key_of_the_same_cluster_replaces_the_copy() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, first) = (&dir.path().join("key"), ClusterKey::generate().unwrap());
+        let path = &dir.path().join("key");
+        let first = ClusterKey::generate().unwrap();
         let second = first.rotated().unwrap();
         replace_predecessor(path, &first).unwrap();
         replace_predecessor(path, &second).unwrap();

@@ -144,9 +144,11 @@ pub(super) async fn upgrade(args: &UpgradeArgs, client: &Client, out: &mut Print
 }
 
 pub(super) async fn control(args: &MaintenanceArgs, client: &Client, out: &mut Printer) -> Result<ExitCode> {
-    let (request_id, validate_only) = (request_id(), false);
+    let request_id = request_id();
+    let validate_only = false;
     let call = async |channel| {
-        let (mut service, request_id) = (MaintenanceServiceClient::new(channel), request_id.clone());
+        let mut service = MaintenanceServiceClient::new(channel);
+        let request_id = request_id.clone();
         match args.action {
             Action::Status | Action::Follow => service.get_maintenance(wire::GetMaintenanceRequest {}).await,
             Action::Pause => {
@@ -242,10 +244,8 @@ async fn follow(client: &Client, format: ReportFormat, out: &mut Printer) -> Res
     if matches!(format, ReportFormat::Json) {
         print(&ended, format, out)?;
     }
-    let (done, all) = (
-        ended.machines.iter().filter(|machine| machine.step() == MaintenanceStep::Done).count(),
-        ended.machines.len(),
-    );
+    let done = ended.machines.iter().filter(|machine| machine.step() == MaintenanceStep::Done).count();
+    let all = ended.machines.len();
     match ended.phase() {
         MaintenancePhase::Completed if matches!(format, ReportFormat::Table) => {
             out.line(format_args!("maintenance completed on {all} of {all} machines"))?
@@ -261,7 +261,8 @@ async fn follow(client: &Client, format: ReportFormat, out: &mut Printer) -> Res
 }
 
 async fn until_stopped(client: &Client, out: &mut Printer) -> Result<Maintenance> {
-    let (mut waiting, mut shown) = (Spinner::new(out), None);
+    let mut waiting = Spinner::new(out);
+    let mut shown = None;
     loop {
         let call = async |channel| {
             MaintenanceServiceClient::new(channel).get_maintenance(wire::GetMaintenanceRequest {}).await

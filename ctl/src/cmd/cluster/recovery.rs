@@ -75,7 +75,8 @@ pub(super) async fn recover(
     let done = survivor
         .call(async |channel| ClusterServiceClient::new(channel).recover_cluster(request).await)
         .await?;
-    let (id, removed) = (done.id, list(&done.removed_schedulers));
+    let id = done.id;
+    let removed = list(&done.removed_schedulers);
     if !args.yes {
         out.line(format_args!(
             "scheduler/{id} would be the only scheduler; to be removed for good: {removed}"
@@ -107,8 +108,8 @@ pub(super) async fn resume(
     if !args.yes && args.confirm.is_none() {
         return preview(client, args.output, out).await.map(|()| ExitCode::FAILURE);
     }
-    let (ignore_missing_nodes, etag) =
-        (args.ignore_missing_nodes, args.confirm.map(|code| code.to_string()).unwrap_or_default());
+    let ignore_missing_nodes = args.ignore_missing_nodes;
+    let etag = args.confirm.map(|code| code.to_string()).unwrap_or_default();
     let done = call(
         client,
         ResumeClusterRequest { request_id: request_id(), validate_only: false, ignore_missing_nodes, etag },
@@ -141,7 +142,8 @@ async fn preview(client: &Client, format: Format, out: &mut Printer) -> anyhow::
 }
 
 async fn wait_for_reports(client: &Client, out: &mut Printer) -> anyhow::Result<()> {
-    let (mut waiting, started) = (Spinner::new(out), Instant::now());
+    let mut waiting = Spinner::new(out);
+    let started = Instant::now();
     while started.elapsed() < REPORT_TIMEOUT {
         let cluster = status(client).await?;
         let Some(hold) =

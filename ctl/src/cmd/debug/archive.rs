@@ -32,7 +32,8 @@ impl BundleArchive {
             return already_exists(to);
         }
         // `tempfile` creates files with mode 0600.
-        let (dir, prefix) = (to.with_file_name("."), format!(".{top}-"));
+        let dir = to.with_file_name(".");
+        let prefix = format!(".{top}-");
         let temp = tempfile::Builder::new().prefix(&prefix).suffix(".partial").tempfile_in(dir);
         let (file, temp) = temp.with_context(|| format!("failed to create {}", to.display()))?.into_parts();
         let tar = tar::Builder::new(GzEncoder::new(file, Compression::default()));

@@ -85,8 +85,12 @@ pub(super) fn is_unresponsive(error: &CallError) -> bool {
 impl<'a> BundleCollector<'a> {
     /// Creates a collector that writes a support bundle to `archive` and shows progress on `out`.
     pub(super) fn new(archive: BundleArchive, out: &'a mut Printer) -> BundleCollector<'a> {
-        let (parts, secrets, waiting) = (BundleSummary::default(), Redactor::default(), Spinner::new(out));
-        let (lists, missing, files_collected) = (Vec::new(), Vec::new(), 0);
+        let parts = BundleSummary::default();
+        let secrets = Redactor::default();
+        let waiting = Spinner::new(out);
+        let lists = Vec::new();
+        let missing = Vec::new();
+        let files_collected = 0;
         BundleCollector { archive, parts, secrets, lists, missing, files_collected, out, waiting }
     }
 
@@ -186,7 +190,8 @@ impl<'a> BundleCollector<'a> {
     }
 
     fn describe(&mut self) -> Result<()> {
-        let (mut texts, mut too_many) = (Vec::new(), 0);
+        let mut texts = Vec::new();
+        let mut too_many = 0;
         for (kind, objects) in &self.lists {
             let (chosen, left_out) = objects_to_describe(objects);
             too_many += left_out;

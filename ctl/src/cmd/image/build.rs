@@ -174,7 +174,8 @@ async fn export_base_images(
 /// Returns the base images named in a Dockerfile's FROM lines. Names of build stages are excluded, because
 /// passing one to buildah as `--build-context` would replace that stage.
 fn base_names(dockerfile: &str) -> BTreeSet<&str> {
-    let (mut names, mut stages) = (BTreeSet::new(), BTreeSet::from(["scratch"]));
+    let mut names = BTreeSet::new();
+    let mut stages = BTreeSet::from(["scratch"]);
     for line in dockerfile.lines() {
         let mut words = line.split_whitespace().filter(|word| !word.starts_with("--"));
         if words.next().is_some_and(|first| first.eq_ignore_ascii_case("from")) {

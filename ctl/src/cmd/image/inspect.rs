@@ -128,7 +128,9 @@ impl ImageDetails {
     }
 
     fn describe(&self) -> String {
-        let (image, all, config) = (&self.image, &self.configuration, &self.configuration["config"]);
+        let image = &self.image;
+        let all = &self.configuration;
+        let config = &self.configuration["config"];
         let keys = |map: &Value| {
             map.as_object().into_iter().flatten().map(|(key, _)| key.as_str()).collect::<Vec<_>>().join(", ")
         };

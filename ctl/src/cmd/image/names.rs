@@ -15,7 +15,8 @@ const NAME_ANNOTATIONS: [&str; 2] = ["io.containerd.image.name", "org.opencontai
 
 /// Returns the image names in a Docker or OCI archive, which may be compressed with gzip or zstd.
 pub(super) fn in_archive(path: &Path) -> io::Result<Vec<String>> {
-    let (file, mut magic) = (File::open(path)?, [0; 4]);
+    let file = File::open(path)?;
+    let mut magic = [0; 4];
     file.read_exact_at(&mut magic, 0)?;
     match magic {
         [0x1f, 0x8b, ..] => in_entries(tar::Archive::new(MultiGzDecoder::new(file)).entries()?),
@@ -67,7 +68,8 @@ mod tests {
             header.set_size(text.len() as u64);
             archive.append_data(&mut header, path, text.as_bytes()).unwrap();
         }
-        let (plain, mut gzip) = (archive.into_inner().unwrap(), Vec::new());
+        let plain = archive.into_inner().unwrap();
+        let mut gzip = Vec::new();
         flate2::read::GzEncoder::new(&plain[..], Default::default()).read_to_end(&mut gzip).unwrap();
         for bytes in [zstd::encode_all(&plain[..], 1).unwrap(), gzip, plain] {
             let file = tempfile::NamedTempFile::new().unwrap();

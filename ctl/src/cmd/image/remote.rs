@@ -96,8 +96,8 @@ pub(super) struct SearchArgs {
 pub(super) async fn pull(args: &PullArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let mut images = Vec::new();
     for reference in &args.references {
-        let (platform, node) =
-            (args.platform.clone().unwrap_or_default(), args.node.clone().unwrap_or_default());
+        let platform = args.platform.clone().unwrap_or_default();
+        let node = args.node.clone().unwrap_or_default();
         let request = PullImageRequest { name: reference.clone(), if_missing: false, platform, node };
         images.push(pull_one(client, &request, out).await?);
     }

@@ -113,7 +113,8 @@ fn costs(estimate: &MigrationEstimate, params: &MigrationParams) -> Vec<String> 
 /// Formats the estimate of how long a migration will freeze the task, and what follows if that is too long. With pre-copy,
 /// the estimate leaves out the memory that the task dirties meanwhile.
 fn format_freeze_estimate(estimate: &MigrationEstimate, params: &MigrationParams) -> String {
-    let (freeze_us, budget) = (estimate.freeze.us(), manifest_duration(params.downtime_budget.ms()));
+    let freeze_us = estimate.freeze.us();
+    let budget = manifest_duration(params.downtime_budget.ms());
     let verdict = if (1..freeze_us).contains(&params.max_downtime.us()) {
         let limit = manifest_duration(params.max_downtime.ms());
         format!("over the maxDowntime of {limit}, so the migration would probably be aborted")

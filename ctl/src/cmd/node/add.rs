@@ -181,7 +181,8 @@ async fn add_scheduler(
     connection: &Connection,
     out: &mut Printer,
 ) -> Result<()> {
-    let (client, own) = (&connection.client()?, machine.scheduler_id());
+    let client = &connection.client()?;
+    let own = machine.scheduler_id();
     let status = cluster_status::best_status(client).await?.1;
     let former = status.schedulers.iter().find(|one| Some(one.id) == former);
     if let Some(member) = former.filter(|one| one.cluster_id == status.cluster_id && !one.learner) {

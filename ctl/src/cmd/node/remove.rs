@@ -120,7 +120,8 @@ async fn open(args: &Args, name: &str, node: Option<&Node>, cluster_id: &str) ->
 
 /// Migrates all that can migrate, and fails if removing the node would lose anything.
 async fn evacuate(node: &Node, args: &Args, client: &Client, out: &mut Printer) -> Result<()> {
-    let (name, force) = (node.name(), args.force);
+    let name = node.name();
+    let force = args.force;
     if node.deleting {
         return Ok(());
     }

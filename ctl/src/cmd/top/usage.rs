@@ -90,7 +90,8 @@ pub(crate) async fn fetch_task_usage(
 /// Renders the `top tasks` table.
 pub(crate) fn task_table(tasks: &[MeasuredTask], scope: Scope<'_>) -> String {
     let row = |task: &MeasuredTask| {
-        let (usage, reserved) = (task.usage.unwrap_or_default(), task.reserved.unwrap_or_default());
+        let usage = task.usage.unwrap_or_default();
+        let reserved = task.reserved.unwrap_or_default();
         let limited = if usage.at_limit { " (at limit)" } else { "" };
         let recommended = |requests: ResourceAmounts| {
             format!("cpu: {}m, memory: {}Mi", requests.cpu_millis, requests.memory_bytes >> 20)

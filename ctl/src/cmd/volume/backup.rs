@@ -111,7 +111,8 @@ pub(super) async fn backup(
     if repository.open(args.init).await.map_err(explain)? {
         out.note(format_args!("created repository {}", repository.name()));
     }
-    let (keep, mut code) = (RetentionPolicy { last: args.keep, within: args.keep_within }, ExitCode::SUCCESS);
+    let keep = RetentionPolicy { last: args.keep, within: args.keep_within };
+    let mut code = ExitCode::SUCCESS;
     for group in &groups {
         let names = group.volumes.keys().map(|name| format!("volume/{name}")).collect::<Vec<_>>().join(", ");
         match save(group, &repository, client, out).await {

@@ -256,7 +256,8 @@ fn filter(node: &Node<'_>, rules: &FirewallRules) -> String {
     let schedulers = rules.schedulers.iter().filter(|one| one.is_ipv4());
     let schedulers = schedulers.map(|one| format!("{} . {}", one.ip(), one.port()));
     let schedulers = set("schedulers", "ipv4_addr . inet_service", schedulers);
-    let (received, forwarded) = (input_chain(node, rules), forward_chain(node, rules));
+    let received = input_chain(node, rules);
+    let forwarded = forward_chain(node, rules);
     let NodeSpec { port, resolver, services, .. } = node.spec;
     // Holds even while the routing rule is missing.
     let plain_text = if node.spec.is_encrypted {
@@ -308,7 +309,8 @@ table ip dray {{
 /// Renders the chain for packets to floating IPs, and its sets. `detours` remembers those that clients still send to a
 /// node that doesn't have the task.
 fn floating_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
-    let (range, ports) = (node.spec.overlay.trunc(), floating_ports(rules));
+    let range = node.spec.overlay.trunc();
+    let ports = floating_ports(rules);
     let all = set("floating", "ipv4_addr", rules.floating.keys());
     let is_local = |task: &Ipv4Addr| rules.instances.values().any(|local| local == task);
     let remote = rules.floating.iter().filter(|(_, floating)| !is_local(&floating.task));
@@ -423,7 +425,8 @@ fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
 
 /// Renders the nftables chains for NAT and for marking packets that are routed through another node.
 fn nat(node: &Node<'_>, rules: &FirewallRules) -> String {
-    let (range, resolver) = (node.spec.overlay.trunc(), node.spec.resolver);
+    let range = node.spec.overlay.trunc();
+    let resolver = node.spec.resolver;
     // A UDP reply to the client's real address would come from the floating IP.
     let is_floating = |task: &&Ipv4Addr| rules.floating.values().any(|floating| floating.task == **task);
     let here = set("here", "ipv4_addr", rules.local_tasks.iter().filter(|task| !is_floating(task)));
@@ -482,7 +485,8 @@ fn list(members: impl IntoIterator<Item = impl Display>) -> String {
 
 /// Renders the DNAT rule that forwards a published port to its tasks.
 fn dnat_rule((transport, port): (Transport, u16), published: &PublishedPort) -> String {
-    let (transport, inner) = (transport.name(), published.port);
+    let transport = transport.name();
+    let inner = published.port;
     let choice = match published.backends.tasks.as_slice() {
         // Without a DNAT rule, the node itself refuses the connection.
         [] => return String::new(),

@@ -263,6 +263,7 @@ impl ProgramGenerator<'_> {
 
 /// Encodes a `struct bpf_insn` for a little-endian machine.
 fn encode_instruction(code: u8, to: u8, from: u8, offset: i16, value: i32) -> u64 {
-    let ([o0, o1], [v0, v1, v2, v3]) = (offset.to_le_bytes(), value.to_le_bytes());
+    let [o0, o1] = offset.to_le_bytes();
+    let [v0, v1, v2, v3] = value.to_le_bytes();
     u64::from_le_bytes([code, from << 4 | to, o0, o1, v0, v1, v2, v3])
 }

@@ -15,12 +15,14 @@ const GONE: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 3);
 async fn connections_to_removed_task_are_aborted() {
     let lab = Lab::new(1).await;
     let task = lab.container(0, "t-0@1", TASK).await;
-    let (near, gone) = (lab.container(0, "n-0@1", NEAR).await, lab.container(0, "g-0@1", GONE).await);
+    let near = lab.container(0, "n-0@1", NEAR).await;
+    let gone = lab.container(0, "g-0@1", GONE).await;
     let connect = |to: &Container| {
         let (listener, address) = to.listen();
         (task.connect(address).unwrap(), listener.accept().unwrap().0)
     };
-    let ((mut waits, _far), (mut works, mut answers)) = (connect(&gone), connect(&near));
+    let (mut waits, _far) = connect(&gone);
+    let (mut works, mut answers) = connect(&near);
     let asks = task.namespace.run(|| UdpSocket::bind((TASK, 0)).unwrap()).unwrap();
     asks.connect((GONE, 53)).unwrap();
     lab.nodes[0].delete_veth("g-0@1").await.unwrap();
@@ -37,13 +39,15 @@ async fn connections_to_removed_task_are_aborted() {
 #[tokio::test]
 async fn mtu_change_applies_to_all_containers() {
     let lab = Lab::new(2).await;
-    let (task, far) = (lab.container(0, "t-0@1", TASK).await, lab.container(1, "n-0@1", NEAR).await);
+    let task = lab.container(0, "t-0@1", TASK).await;
+    let far = lab.container(1, "n-0@1", NEAR).await;
     lab.forward(&[(TASK, 0), (NEAR, 1)]).await;
     let (listener, address) = far.listen();
     let mut near = task.connect(address).unwrap();
     let mut answers = listener.accept().unwrap().0;
     assert_delivers(&mut near, &mut answers, &[1; 50_000]);
-    let (node, largest) = (&lab.nodes[0], lab.nodes[0].mtu());
+    let node = &lab.nodes[0];
+    let largest = lab.nodes[0].mtu();
     for (wanted, mtu) in [(1300, 1300), (9000, largest), (1200, 1200)] {
         node.set_overlay_mtu(wanted, &[task.namespace.try_clone().unwrap()]).await.unwrap();
         let inside = Netlink::open_in(&task.namespace).unwrap();

@@ -24,7 +24,8 @@ fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
 
 /// Moves a task's connection to another node, as a migration does.
 async fn migrate(lab: &Lab, stream: TcpStream, [from, to]: [usize; 2], epoch: u32) -> (Container, TcpStream) {
-    let (old, new) = (&lab.nodes[from], &lab.nodes[to]);
+    let old = &lab.nodes[from];
+    let new = &lab.nodes[to];
     old.block_ingress(&format!("t-0@{epoch}")).await.unwrap();
     let own = v4(stream.local_addr().unwrap());
     let flows: Vec<_> = old.flows(TASK, None).unwrap().into_iter().filter(|flow| flow.task == own).collect();
@@ -84,7 +85,8 @@ async fn published_port_works_on_every_node() {
         let to: SocketAddr = (underlay(node), 80).into();
         lab.outside.run(move || TcpStream::connect(to).unwrap()).unwrap()
     };
-    let (mut passed_on, mut direct) = (dial(1), None);
+    let mut passed_on = dial(1);
+    let mut direct = None;
     let (mut far, from) = accept(&listener);
     assert_eq!(from.ip(), lab.nodes[1].spec().overlay.addr());
     assert_delivers(&mut passed_on, &mut far, b"passed on");

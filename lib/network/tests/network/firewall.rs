@@ -79,7 +79,8 @@ async fn tunnel_accepts_only_nodes() {
 #[tokio::test]
 async fn spoofed_frames_are_dropped() {
     let (lab, [victim, attacker, friend]) = setup().await;
-    let (own, other) = (Mac::of(ATTACKER).0, Mac::of(PEER).0);
+    let own = Mac::of(ATTACKER).0;
+    let other = Mac::of(PEER).0;
     let frame =
         |from: [u8; 6], kind: [u8; 2], rest: &[u8]| [&Mac::of(VICTIM).0[..], &from, &kind, rest].concat();
     let arp = |mac: [u8; 6], ip: Ipv4Addr| {

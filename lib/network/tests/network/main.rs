@@ -27,7 +27,8 @@ const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 2);
 #[tokio::test]
 async fn containers_communicate_across_nodes() {
     let lab = Lab::new(3).await;
-    let (server, client) = (lab.container(0, "s-0@1", SERVER).await, lab.container(1, "c-0@1", CLIENT).await);
+    let server = lab.container(0, "s-0@1", SERVER).await;
+    let client = lab.container(1, "c-0@1", CLIENT).await;
     lab.forward(&[(SERVER, 0), (CLIENT, 1)]).await;
     let (listener, address) = server.listen();
     let mut near = client.connect(address).unwrap();
@@ -62,7 +63,8 @@ async fn supports_netns_owned_by_user_namespace() {
 
 #[tokio::test]
 async fn switch_port_disconnects_and_reconnects() {
-    let (wire, machines) = (NetNs::create().unwrap(), [1, 2].map(|n| (n, NetNs::create().unwrap())));
+    let wire = NetNs::create().unwrap();
+    let machines = [1, 2].map(|n| (n, NetNs::create().unwrap()));
     let switch = VirtualSwitch::ensure(&wire).await.unwrap();
     for (n, machine) in &machines {
         let address = format!("10.77.0.{n}/24").parse().unwrap();
@@ -128,7 +130,8 @@ async fn blocked_container_drops_traffic() {
 #[tokio::test]
 async fn buffered_frames_arrive_after_unblock() {
     let lab = Lab::new(2).await;
-    let (server, client) = (lab.container(0, "s-0@1", SERVER).await, lab.container(1, "c-0@1", CLIENT).await);
+    let server = lab.container(0, "s-0@1", SERVER).await;
+    let client = lab.container(1, "c-0@1", CLIENT).await;
     lab.forward(&[(SERVER, 0), (CLIENT, 1)]).await;
     let (listener, address) = server.listen();
     let mut near = client.connect(address).unwrap();

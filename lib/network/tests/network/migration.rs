@@ -26,7 +26,8 @@ struct Fixture {
 /// A server on node 0, its client on node 2, and a connection between them.
 async fn setup() -> Fixture {
     let lab = Lab::new(3).await;
-    let (server, client) = (lab.container(0, "s-0@1", SERVER).await, lab.container(2, "c-0@1", CLIENT).await);
+    let server = lab.container(0, "s-0@1", SERVER).await;
+    let client = lab.container(2, "c-0@1", CLIENT).await;
     lab.forward(&[(SERVER, 0), (CLIENT, 2)]).await;
     let (listener, address) = server.listen();
     let mut near = client.connect(address).unwrap();
@@ -40,7 +41,8 @@ async fn setup() -> Fixture {
 #[tokio::test]
 async fn connection_survives_migration() {
     let Fixture { lab, client, mut near, far } = setup().await;
-    let (source, target) = (&lab.nodes[0], &lab.nodes[1]);
+    let source = &lab.nodes[0];
+    let target = &lab.nodes[1];
 
     let hold = source.prepare_incoming(SERVER).unwrap();
     source.start_buffering_incoming(&hold).await.unwrap();
@@ -80,7 +82,8 @@ async fn connection_survives_migration() {
 #[tokio::test]
 async fn query_of_a_blocked_container_reaches_the_resolver() {
     let lab = Lab::new(1).await;
-    let (node, resolver) = (&lab.nodes[0], (spec(0).resolver, 53));
+    let node = &lab.nodes[0];
+    let resolver = (spec(0).resolver, 53);
     let server = node.namespace().run(|| UdpSocket::bind(resolver).unwrap()).unwrap();
     server.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
     let moved = lab.blocked_container(0, "s-0@2", SERVER).await;
@@ -125,7 +128,8 @@ async fn removed_task_leaves_no_forwarding_entry() {
 #[tokio::test]
 async fn aborted_migration_keeps_connection() {
     let Fixture { lab, client, mut near, mut far } = setup().await;
-    let (source, target) = (&lab.nodes[0], &lab.nodes[1]);
+    let source = &lab.nodes[0];
+    let target = &lab.nodes[1];
     let hold = source.prepare_incoming(SERVER).unwrap();
     source.start_buffering_incoming(&hold).await.unwrap();
     source.block_ingress("s-0@1").await.unwrap();
@@ -143,7 +147,8 @@ async fn aborted_migration_keeps_connection() {
 #[tokio::test]
 async fn blocked_target_does_not_reset_peers() {
     let Fixture { lab, client, mut near, far } = setup().await;
-    let (source, target) = (&lab.nodes[0], &lab.nodes[1]);
+    let source = &lab.nodes[0];
+    let target = &lab.nodes[1];
     source.block_ingress("s-0@1").await.unwrap();
     let connection = sys::dump_connection(far);
     // All nodes already forward to the target, nothing is buffered, and the target has no sockets yet.

@@ -42,7 +42,8 @@ fn serve(
 #[tokio::test(flavor = "multi_thread")]
 async fn unknown_address_connects_without_arp_retry() {
     let lab = Lab::new(2).await;
-    let (server, client) = (lab.container(0, "s-0@1", SERVER).await, lab.container(1, "c-0@1", CLIENT).await);
+    let server = lab.container(0, "s-0@1", SERVER).await;
+    let client = lab.container(1, "c-0@1", CLIENT).await;
     let (listener, address) = server.listen();
     let _questions = [(0, CLIENT, 1), (1, SERVER, 0)]
         .map(|(node, address, to)| serve(&lab.nodes[node], [(address, underlay(to))].into()));
@@ -57,7 +58,8 @@ async fn unknown_address_connects_without_arp_retry() {
 #[tokio::test(flavor = "multi_thread")]
 async fn packet_to_removed_endpoint_is_not_lost() {
     let lab = Lab::new(2).await;
-    let (server, client) = (lab.container(0, "s-0@1", SERVER).await, lab.container(1, "c-0@1", CLIENT).await);
+    let server = lab.container(0, "s-0@1", SERVER).await;
+    let client = lab.container(1, "c-0@1", CLIENT).await;
     lab.forward(&[(SERVER, 0), (CLIENT, 1)]).await;
     let (listener, address) = server.listen();
     let mut near = client.connect(address).unwrap();

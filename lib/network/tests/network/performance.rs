@@ -35,7 +35,8 @@ impl StepTimings {
 #[tokio::test]
 async fn freeze_steps_are_fast() {
     let lab = Lab::new(3).await;
-    let (node, third) = (&lab.nodes[0], &lab.nodes[2]);
+    let node = &lab.nodes[0];
+    let third = &lab.nodes[2];
     let container = lab.blocked_container(0, "s-0@1", TASK).await;
     let mut timings = StepTimings::default();
     for _ in 0..ROUNDS {

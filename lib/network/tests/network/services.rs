@@ -123,7 +123,8 @@ fn udp_replies_come_from_service_ip() {
 #[test]
 fn docker_dns_address_redirects_to_resolver() {
     let group = TestCgroup::new("dns");
-    let (udp, _tcp) = (UdpSocket::bind((RESOLVER, 53)).unwrap(), TcpListener::bind((RESOLVER, 53)).unwrap());
+    let udp = UdpSocket::bind((RESOLVER, 53)).unwrap();
+    let _tcp = TcpListener::bind((RESOLVER, 53)).unwrap();
     udp.set_read_timeout(Some(std::time::Duration::from_secs(20))).unwrap();
     let services = ServiceTable::new().unwrap();
     services.attach(&group.0, range(), RESOLVER).unwrap();
@@ -166,7 +167,8 @@ fn non_service_addresses_are_unchanged() {
     let group = TestCgroup::new("none");
     let services = ServiceTable::new().unwrap();
     services.attach(&group.0, range(), RESOLVER).unwrap();
-    let (mut near, listener) = (None, TcpListener::bind((TASKS[0], 0)).unwrap());
+    let mut near = None;
+    let listener = TcpListener::bind((TASKS[0], 0)).unwrap();
     let to = listener.local_addr().unwrap();
     near.replace(group.run(move || TcpStream::connect(to).unwrap()));
     drop(listener.accept().unwrap());

@@ -55,7 +55,8 @@ pub(crate) fn dump_connection(stream: TcpStream) -> Connection {
         set(fd, libc::TCP_REPAIR_QUEUE, &queue);
         get::<u32>(fd, libc::TCP_QUEUE_SEQ)
     };
-    let (received, sent) = (sequence(RECEIVE_QUEUE), sequence(SEND_QUEUE));
+    let received = sequence(RECEIVE_QUEUE);
+    let sent = sequence(SEND_QUEUE);
     // Byte 6 of tcp_info holds both window scales, the peer's in its lower half.
     let scales = u32::from(get::<[u8; 8]>(fd, libc::TCP_INFO)[6]);
     Connection {

@@ -58,7 +58,8 @@ fn only_a_scheduler_has_its_dns_names() {
 #[test]
 fn files_are_private_and_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, files) = (dir.path().join("ca/cluster.key"), CertificateFiles::in_dir(&dir.path().join("a")));
+    let file = dir.path().join("ca/cluster.key");
+    let files = CertificateFiles::in_dir(&dir.path().join("a"));
     let key = ClusterKey::ensure(&file).unwrap();
     assert_eq!(ClusterKey::ensure(&file).unwrap().text(), key.text());
     let (node, other) = (issue(&key, "dray://node/a"), issue(&key, "dray://node/b"));
@@ -74,7 +75,8 @@ fn files_are_private_and_survive_a_restart() {
 
 #[test]
 fn damaged_cluster_keys_are_refused() {
-    let (one, two) = (ClusterKey::generate().unwrap(), ClusterKey::generate().unwrap());
+    let one = ClusterKey::generate().unwrap();
+    let two = ClusterKey::generate().unwrap();
     let mixed = one.root().to_owned() + two.text().strip_prefix(two.root()).unwrap();
     for text in ["", "secret", one.root(), &mixed, &(one.text() + two.root())] {
         assert!(ClusterKey::parse(text).is_err(), "{text}");
@@ -109,7 +111,8 @@ async fn enrolled_node_returns_after_expiry_and_rotations() {
     let old = ClusterKey::generate().unwrap();
     let new = (0..8).fold(old.rotated().unwrap(), |key, _| key.rotated().unwrap());
     let (node, impostor) = (issue(&old, "dray://node/a"), issue(&old, "dray://node/a"));
-    let (scheduler, enrolled) = (issue(&new, "dray://scheduler/1"), node.certificate().unwrap().key.id());
+    let scheduler = issue(&new, "dray://scheduler/1");
+    let enrolled = node.certificate().unwrap().key.id();
     scheduler.set_time(NOW_MS + HOUR_MS);
     assert!(!accepts(&node, &scheduler).await);
     scheduler.accept_enrolled(move |name, key| name.as_str() == "a" && key == enrolled);
@@ -125,8 +128,8 @@ async fn enrolled_node_returns_after_expiry_and_rotations() {
 async fn distrust_ends_open_connections() {
     let old = ClusterKey::generate().unwrap();
     let [a, b, c] = ["a", "b", "c"].map(|name| issue(&old, &format!("dray://node/{name}")));
-    let ((mut from_a, _a), (mut from_b, _b)) =
-        (connect(&a, &c).await.unwrap(), connect(&b, &c).await.unwrap());
+    let (mut from_a, _a) = connect(&a, &c).await.unwrap();
+    let (mut from_b, _b) = connect(&b, &c).await.unwrap();
     let is_open = async |connection: &mut Connection| connection.read_u8().await.is_ok();
     c.renew(&trusting(&old, NOW_MS + HOUR_MS, &[&a])).unwrap();
     assert_eq!([is_open(&mut from_a).await, is_open(&mut from_b).await], [false, true]);

@@ -106,7 +106,8 @@ impl Credentials {
     pub fn load(files: &CertificateFiles) -> Result<Credentials, CredentialsError> {
         let failed = |path: &Path, cause| CredentialsError::Read { path: path.into(), cause };
         let read = |path: &Path| fs::read_to_string(path).map_err(|cause| failed(path, cause));
-        let (ca, file) = (read(&files.ca)?, files.revocations());
+        let ca = read(&files.ca)?;
+        let file = files.revocations();
         let credentials = Credentials::new(&ca, &read(&files.cert)?, &read(&files.key)?)?;
         if file.exists() {
             let Revocations { time_ms, revoked_keys } =

@@ -101,8 +101,8 @@ impl Verifier {
             Peer::Scheduler(_) => certificate.starts_ms,
             Peer::Node(_) | Peer::User(_) => time_ms.max(certificate.starts_ms),
         };
-        let (leaf, time) =
-            (ParsedCertificate::try_from(leaf)?, UnixTime::since_unix_epoch(Duration::from_millis(time_ms)));
+        let leaf = ParsedCertificate::try_from(leaf)?;
+        let time = UnixTime::since_unix_epoch(Duration::from_millis(time_ms));
         // Every certificate of the cluster is valid for both sides of a connection.
         verify_server_cert_signed_by_trust_anchor(&leaf, &trust.store, rest, time, self.algorithms.all)
     }

@@ -53,7 +53,8 @@ impl Transfer {
     /// Frees 4 MiB of the file, and waits until the device has discarded them.
     fn discard(&self) {
         let discarded = || self.source.tracker.counters().unwrap().sectors.discarded;
-        let (file, before) = (self.file.as_ref().unwrap(), discarded());
+        let file = self.file.as_ref().unwrap();
+        let before = discarded();
         fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 8 * MIB, 4 * MIB).unwrap();
         file.sync_all().unwrap();
         let is_done = |_: &u32| {

@@ -56,7 +56,8 @@ fn mounts_share_one_loop_device() {
 #[test]
 fn invalid_image_fails_to_mount() {
     let place = TestDir::new();
-    let (image, dir) = (place.path("image"), place.dir("volume"));
+    let image = place.path("image");
+    let dir = place.dir("volume");
     File::create(&image).unwrap().set_len(32 * MIB).unwrap();
     assert!(matches!(volume::mount(&image, &dir), Err(MountError::Corrupt { .. })));
     wait_until_detached(&image);
@@ -68,7 +69,8 @@ fn concurrent_mounts_succeed() {
     let place = TestDir::new();
     std::thread::scope(|scope| {
         for number in 0..8 {
-            let (image, dir) = (place.path(&format!("image-{number}")), place.dir(&number.to_string()));
+            let image = place.path(&format!("image-{number}"));
+            let dir = place.dir(&number.to_string());
             scope.spawn(move || {
                 volume::create(&image, 32 * MIB).unwrap();
                 volume::mount(&image, &dir).unwrap();
@@ -114,7 +116,8 @@ fn frozen_volume_can_be_unmounted() {
 fn unmount_flushes_despite_other_mount() {
     const CONTENT: &[u8] = b"the task's last write";
     let place = TestDir::new();
-    let ((image, dir), other) = (place.volume(32 * MIB), place.dir("other"));
+    let (image, dir) = place.volume(32 * MIB);
+    let other = place.dir("other");
     volume::mount(&image, &other).unwrap();
     fs::write(dir.join("file"), CONTENT).unwrap();
     volume::unmount(&dir).unwrap();
@@ -189,7 +192,8 @@ fn stays_frozen_until_last_guard_drops() {
             |flag| std::process::Command::new("fsfreeze").arg(flag).arg(&dir).output().unwrap().status;
         !(fsfreeze("-f").success() && fsfreeze("-u").success())
     };
-    let (one, other) = (volume::freeze(&dir).unwrap(), volume::freeze(&dir).unwrap());
+    let one = volume::freeze(&dir).unwrap();
+    let other = volume::freeze(&dir).unwrap();
     drop(one);
     assert!(is_frozen() && other.is_still_frozen());
     volume::thaw(&dir).unwrap();

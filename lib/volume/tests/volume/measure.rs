@@ -23,7 +23,8 @@ fn timed<T>(what: &str, action: impl FnOnce() -> T) -> T {
 #[ignore = "benchmark"]
 fn measure_lifecycle() {
     let place = TestDir::new();
-    let (image, dir) = (place.path("image"), place.dir("volume"));
+    let image = place.path("image");
+    let dir = place.dir("volume");
     for _ in 0..3 {
         let _ = fs::remove_file(&image);
         timed("create 10 GiB", || volume::create(&image, 10 << 30).unwrap());
@@ -48,7 +49,8 @@ fn measure_migration() {
     let (out, back) = UnixStream::pair().unwrap();
     let mut target = BlockReceiver::open(&place.path("copy"), 4 << 30).unwrap();
     let mut source = timed("open the source", || BlockSender::open(&image, &dir).unwrap());
-    let (mut input, mut answers) = (BufReader::with_capacity(1 << 20, back.try_clone().unwrap()), back);
+    let mut input = BufReader::with_capacity(1 << 20, back.try_clone().unwrap());
+    let mut answers = back;
     thread::scope(|scope| {
         scope.spawn(move || {
             for _ in 0..5 {

@@ -64,7 +64,8 @@ impl Transfer {
         let (copy, mounted) = (place.path("copy"), place.dir("mounted-copy"));
         assert_eq!(fsck_errors(&copy), None);
         volume::mount(&copy, &mounted).unwrap();
-        let (source, target) = (content(dir), content(&mounted));
+        let source = content(dir);
+        let target = content(&mounted);
         assert_eq!(source.keys().collect::<Vec<_>>(), target.keys().collect::<Vec<_>>());
         let different: Vec<_> =
             source.iter().filter(|(path, about)| target[*path] != **about).map(|(path, _)| path).collect();

@@ -63,7 +63,8 @@ impl BusyVolume {
     /// Returns how many numbers the replica's image contains. Panics unless it is a consistent snapshot.
     fn numbers_in(&self, image: &Path) -> u64 {
         // Mounting modifies an image, so mount a copy of it.
-        let (other, dir) = (self.test_dir.path("other"), self.test_dir.path("mounted"));
+        let other = self.test_dir.path("other");
+        let dir = self.test_dir.path("mounted");
         let copied = Command::new("cp").arg("--sparse=always").args([image, &other]).status().unwrap();
         assert!(copied.success());
         let _ = fs::create_dir(&dir);
@@ -211,8 +212,10 @@ fn full_disk_leaves_replica_unchanged() {
     };
     fs::write(dir.join("one"), vec![1; 15 << 20]).unwrap();
     state(&mut copy).unwrap();
-    let (path, free) = (copy.image().unwrap(), || volume::usage(&image, &disk).unwrap().free_bytes);
-    let (before, free_before) = (fs::read(&path).unwrap(), free());
+    let path = copy.image().unwrap();
+    let free = || volume::usage(&image, &disk).unwrap().free_bytes;
+    let before = fs::read(&path).unwrap();
+    let free_before = free();
 
     // The new data fits on the disk, but not together with the old.
     let one = OpenOptions::new().write(true).open(dir.join("one")).unwrap();

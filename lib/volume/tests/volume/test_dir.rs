@@ -29,7 +29,8 @@ impl TestDir {
 
     /// Creates and mounts a volume. Returns its image path and mount point.
     pub(crate) fn volume(&self, size_bytes: u64) -> (PathBuf, PathBuf) {
-        let (image, dir) = (self.path("image"), self.dir("volume"));
+        let image = self.path("image");
+        let dir = self.dir("volume");
         volume::create(&image, size_bytes).unwrap();
         volume::mount(&image, &dir).unwrap();
         (image, dir)

@@ -108,7 +108,8 @@ fn database() {
 #[test]
 #[ignore = "helper process for other tests"]
 fn numbers() {
-    let (dir, new) = (directory(), directory().with_file_name("synced.new"));
+    let dir = directory();
+    let new = directory().with_file_name("synced.new");
     let file = OpenOptions::new().create_new(true).write(true).open(dir.join("numbers")).unwrap();
     for number in 0_u64.. {
         file.write_all_at(&number.to_le_bytes(), number * 8).unwrap();

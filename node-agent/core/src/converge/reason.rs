@@ -72,6 +72,7 @@ fn span(time: Duration) -> String {
 
 /// Formats `value` in the given unit with one decimal place.
 fn tenths(value: u64, unit: u64, name: &str) -> String {
-    let (whole, part) = (value / unit, value % unit);
+    let whole = value / unit;
+    let part = value % unit;
     format!("{whole}.{} {name}", part * 10 / unit)
 }

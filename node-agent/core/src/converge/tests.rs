@@ -91,7 +91,8 @@ fn skips_throttling_that_costs_more_than_it_saves() {
     let verdicts = |pending_mb: u64| {
         let mut converge = PrecopyController::new(policy(), Some(100 * MB));
         [0, 1, 2, 3].map(|round| {
-            let (elapsed, dirtied_in) = (ms(round * 1000), ms(pending_mb * 10));
+            let elapsed = ms(round * 1000);
+            let dirtied_in = ms(pending_mb * 10);
             let measured = RoundMeasurement {
                 elapsed,
                 memory_bytes: pending_mb * MB,
@@ -208,7 +209,9 @@ fn estimate_respects_bandwidth_limit() {
 fn compression_raises_effective_bandwidth() {
     let mut converge =
         PrecopyController::new(PrecopyPolicy { limit: Some(10 * MB), ..policy() }, Some(30 * MB));
-    let (sent_bytes, link_bytes, sent_in) = (30 * MB, 10 * MB, ms(1000));
+    let sent_bytes = 30 * MB;
+    let link_bytes = 10 * MB;
+    let sent_in = ms(1000);
     let measured = RoundMeasurement { sent_bytes, link_bytes, sent_in, ..RoundMeasurement::default() };
     assert_eq!(converge.next(&measured, FreezeTrigger::WhenReady).estimate.bandwidth, 30 * MB);
     let measured = RoundMeasurement { link_bytes: 30 * MB, ..measured };
@@ -272,7 +275,8 @@ fn simulate(task: &Task, policy: PrecopyPolicy, trigger: FreezeTrigger) -> Run {
         FileMeasurement { read_bytes: task.file, send_bytes: task.file, ..FileMeasurement::default() };
     let mut measured =
         RoundMeasurement { memory_bytes: task.memory, files, fixed: ms(40), ..RoundMeasurement::default() };
-    let (mut permille, mut throttles) = (1000_u64, Vec::new());
+    let mut permille = 1000_u64;
+    let mut throttles = Vec::new();
     for rounds in 0..100_000 {
         let decision = converge.next(&measured, trigger);
         let pause = match decision.action {

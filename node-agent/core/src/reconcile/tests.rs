@@ -444,7 +444,8 @@ fn back_to_back_migrations_report_filled() {
     node.step(&assignment(&[task(2, DesiredState::Run)], &[]));
     node.observe("redis-0@2", InstanceEvent::Started);
     let mut lent = migration(Side::Target, MigrationPhase::Resumed);
-    (lent.params.mode, lent.params.dirty_tracking) = (MigrationMode::PostCopy, DirtyTracking::WriteProtect);
+    lent.params.mode = MigrationMode::PostCopy;
+    lent.params.dirty_tracking = DirtyTracking::WriteProtect;
     for (stage, expected) in [
         (InstanceStage::Running, Some(Milestone::Filled)),
         (InstanceStage::Copying, Some(Milestone::Filled)),
@@ -460,7 +461,8 @@ fn back_to_back_migrations_report_filled() {
 fn source_restarts_a_lost_container_only_after_the_abort() {
     let owned = [task(1, DesiredState::Run)];
     let migrating = assignment(&owned, &[migration(Side::Source, MigrationPhase::Frozen)]);
-    let (rebooted, mut killed) = (TestNode::default(), TestNode::default());
+    let rebooted = TestNode::default();
+    let mut killed = TestNode::default();
     killed.step(&assignment(&owned, &[]));
     killed.observe("redis-0@1", InstanceEvent::Started);
     killed.observe("redis-0@1", exit(137));

@@ -148,7 +148,8 @@ mod tests {
         header.set_mode(0o644);
         header.set_cksum();
         for (content, is_whole) in [("hello", true), ("hell", false)] {
-            let (layer, dir) = (header.as_bytes().chain(content.as_bytes()), tempfile::tempdir().unwrap());
+            let layer = header.as_bytes().chain(content.as_bytes());
+            let dir = tempfile::tempdir().unwrap();
             assert_eq!(unpack(layer, dir.path(), &UnpackLimits::default()).is_ok(), is_whole, "{content}");
         }
     }

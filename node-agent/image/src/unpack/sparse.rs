@@ -45,7 +45,8 @@ pub(super) fn write_segments(
 /// Writes a sparse file in the old GNU format, whose holes the `tar` crate expands to zeros. Returns the
 /// file's size.
 pub(super) fn write_without_zeros(content: &mut impl Read, file: &File) -> io::Result<u64> {
-    let (mut buffer, mut size) = (vec![0; 16 * ZEROS.len()], 0);
+    let mut buffer = vec![0; 16 * ZEROS.len()];
+    let mut size = 0;
     loop {
         let count = content.read(&mut buffer)?;
         if count == 0 {
@@ -71,7 +72,8 @@ fn recorded_map(records: &PaxRecords<'_>) -> Option<Vec<u64>> {
 /// Reads a sparse file's segment map in GNU tar's format 1.0 from the start of the tar entry's content: the
 /// segment count, then each offset and length, one number per line.
 fn read_map(content: &mut impl Read) -> io::Result<Vec<u64>> {
-    let (mut numbers, mut line) = (Vec::new(), Vec::new());
+    let mut numbers = Vec::new();
+    let mut line = Vec::new();
     let mut block = [0; BLOCK_BYTES];
     for _ in 0..MAP_BLOCKS_MAX {
         content.read_exact(&mut block)?;

@@ -284,7 +284,8 @@ impl TreeLocation {
 
     /// Sets owner, mode and xattrs in that order, because chown(2) clears setuid bits and file capabilities.
     pub(super) fn set_metadata(&self, metadata: &EntryMetadata, is_symlink: bool) -> io::Result<()> {
-        let (uid, gid) = (Uid::from_raw(metadata.uid), Gid::from_raw(metadata.gid));
+        let uid = Uid::from_raw(metadata.uid);
+        let gid = Gid::from_raw(metadata.gid);
         chownat(&*self.parent, &self.name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
         if !is_symlink {
             let mode = Mode::from_raw_mode(RawMode::from(metadata.mode));

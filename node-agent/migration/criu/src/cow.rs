@@ -69,7 +69,8 @@ fn collect(image: &[u8], offsets: &mut Offsets) -> Result<(), MalformedMessage> 
 }
 
 fn with_distinct_file_ids(image: &[u8], ranks: &Ranks) -> Result<Vec<u8>, MalformedMessage> {
-    let (mut memory, mut mappings) = (entry(image)?, Vec::new());
+    let mut memory = entry(image)?;
+    let mut mappings = Vec::new();
     for mapping in memory.messages(MAPPINGS) {
         let mut mapping = mapping?;
         if let Some((key @ [_, _, file], offset)) = private_file_mapping(&mapping)?

@@ -34,7 +34,8 @@ fn add_readable_copies(
     files: &mut Vec<RawMessage<'_>>,
     ids: &mut BTreeMap<u32, u32>,
 ) -> Result<(), MalformedMessage> {
-    let (mut last_id, mut copies) = (last_id(files)?, Vec::new());
+    let mut last_id = last_id(files)?;
+    let mut copies = Vec::new();
     for file in files.iter().filter(|file| file.number(ENTRY_KIND).is_ok_and(|kind| kind == KIND_REGULAR)) {
         let mut regular = file.message(ENTRY_REGULAR)?;
         if regular.number(FLAGS)? & libc::O_PATH.cast_unsigned() != 0 {

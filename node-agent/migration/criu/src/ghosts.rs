@@ -110,7 +110,8 @@ pub fn merge_duplicates(images: &Path) -> Result<(), ImagePatchError> {
 /// Replaces a ghost file with stand-ins, one for each use, and returns their suffixes. The stand-ins must be hard links at
 /// `path` plus a suffix, in the container.
 pub fn use_stand_ins(images: &Path, ghost: &Ghost, path: &Path) -> Result<Vec<String>, ImagePatchError> {
-    let (mut last_id, mut ids) = (0, Vec::new());
+    let mut last_id = 0;
+    let mut ids = Vec::new();
     edit_entries(&images.join("files.img"), |all| files::last_id(all).map(|id| last_id = id))?;
     edit_entries(&images.join("remap-fpath.img"), |remaps| {
         for remap in remaps {

@@ -112,7 +112,8 @@ impl Jail {
         pivot_root(c".", OLD_ROOT)?;
         self.create_mount_points()?;
         for (at, (source, mode)) in &self.binds {
-            let (source, at) = (source.as_c_str(), at.as_c_str());
+            let source = source.as_c_str();
+            let at = at.as_c_str();
             match mode {
                 BindMode::ReadOnly => {
                     mount_bind(source, at)?;

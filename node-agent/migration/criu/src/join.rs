@@ -197,7 +197,8 @@ impl CloneTracee {
 
     /// Makes the ptraced process execute a syscall with two arguments. Arguments three to five are zero.
     fn call(&self, number: i64, [rdi, rsi]: [u64; 2]) -> io::Result<i32> {
-        let (rip, rax) = (self.clone.rip - SYSCALL_BYTES, number.cast_unsigned());
+        let rip = self.clone.rip - SYSCALL_BYTES;
+        let rax = number.cast_unsigned();
         let call = Registers { rip, rax, orig_rax: u64::MAX, rdi, rsi, rdx: 0, r10: 0, r8: 0, ..self.clone };
         ptrace::set_registers(self.pid, &call)?;
         next_syscall_stop(self.pid)?;

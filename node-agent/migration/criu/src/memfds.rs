@@ -58,7 +58,9 @@ pub fn inherit_key(key: u64) -> String {
 
 /// Makes the memfds with these keys ([`memfd_key`]) external, and returns the attributes of those that the images use.
 pub fn make_external(images: &Path, keys: &[u64]) -> Result<BTreeMap<u64, MemfdAttributes>, ImagePatchError> {
-    let (mut found, mut key_of_id, path) = (BTreeMap::new(), BTreeMap::new(), images.join("memfd.img"));
+    let mut found = BTreeMap::new();
+    let mut key_of_id = BTreeMap::new();
+    let path = images.join("memfd.img");
     if keys.is_empty() || !path.exists() {
         return Ok(found);
     }
@@ -109,7 +111,8 @@ fn convert_file(
     }
     let memfd = entry.message(ENTRY_MEMFD)?;
     let Some(key) = key_of_id.get(&memfd.long(MEMFD_INODE_ID)?) else { return Ok(None) };
-    let (id, mut regular) = (memfd.long(ID)?, RawMessage::default());
+    let id = memfd.long(ID)?;
+    let mut regular = RawMessage::default();
     for field in [ID, FLAGS, OFFSET] {
         regular.set_long(field, memfd.long(field)?);
     }

@@ -84,7 +84,8 @@ impl ChildSetup {
 
 impl ChildMount {
     fn perform(&self) -> io::Result<()> {
-        let (source, target) = (self.source.as_c_str(), self.target.as_c_str());
+        let source = self.source.as_c_str();
+        let target = self.target.as_c_str();
         if let Some(kind) = self.kind.as_deref() {
             return Ok(mount(Some(source), target, Some(kind), MsFlags::empty(), None::<&str>)?);
         }

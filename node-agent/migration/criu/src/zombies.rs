@@ -57,7 +57,8 @@ fn exit_status(images: &Path, pid: u32) -> Option<u32> {
 fn patch(tree: &mut [RawMessage<'_>], is_zombie: impl Fn(u32) -> bool) -> Result<(), MalformedMessage> {
     let mut memberships = BTreeMap::new();
     for process in tree {
-        let (pid, session) = (process.number(PID)?, process.number(SESSION)?);
+        let pid = process.number(PID)?;
+        let session = process.number(SESSION)?;
         memberships.insert(pid, (process.number(GROUP)?, session));
         let Some(&(group, inherited)) = memberships.get(&process.number(PARENT)?) else { continue };
         if session != pid && session != inherited && is_zombie(session) && is_zombie(pid) {

@@ -59,7 +59,8 @@ impl<'a> RoundApplier<'a> {
         numbering: &'a mut Numbering,
         max_bytes: u64,
     ) -> Self {
-        let (directories, summary) = (BTreeMap::new(), FileRoundStats::default());
+        let directories = BTreeMap::new();
+        let summary = FileRoundStats::default();
         Self {
             root,
             tree,
@@ -295,18 +296,21 @@ impl OpenFile {
         }
         let mentioned = self.blocks.index_of(end - 1) + 1;
         self.blocks.clear(self.touched_blocks.max(self.blocks.index_of(offset))..mentioned);
-        (self.end, self.touched_blocks) = (end, mentioned);
+        self.end = end;
+        self.touched_blocks = mentioned;
         Ok(())
     }
 
     fn write(&mut self, block: &Block<'_>) -> Result<(), Errno> {
-        let (mut data, mut at) = (block.data, block.offset);
+        let mut data = block.data;
+        let mut at = block.offset;
         while !data.is_empty() {
             let written = pwrite(&self.fd, data, at)?;
             data = &data[written..];
             at += written as u64;
         }
-        let (mut data, mut at) = (block.data, block.offset);
+        let mut data = block.data;
+        let mut at = block.offset;
         while !data.is_empty() {
             let remaining = self.blocks.range(self.blocks.index_of(at)).end - at;
             let (piece, rest) =

@@ -49,7 +49,8 @@ const TOTAL_BYTES_MAX: usize = frame::PAYLOAD_BYTES_MAX / 2;
 /// `None` if they are too large to send; on tmpfs they can reach hundreds of megabytes.
 pub(super) fn read(directory: &OwnedFd, name: &OsStr) -> Result<Option<Vec<Attribute>>, Errno> {
     let entry = path(directory, name);
-    let (mut found, mut bytes) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut bytes = 0;
     let mut value = Vec::new();
     for name in names(&entry)? {
         value.clear();

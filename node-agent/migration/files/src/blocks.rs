@@ -116,7 +116,8 @@ impl BlockChecksums {
         let begin = self.sums.partition_point(|(number, _)| *number < numbers.start);
         let end = self.sums.partition_point(|(number, _)| *number < numbers.end);
         let cleared: Vec<_> = self.sums.drain(begin..end.max(begin)).collect();
-        let (first, last) = (cleared.first()?.0, cleared.last()?.0);
+        let first = cleared.first()?.0;
+        let last = cleared.last()?.0;
         Some(self.range(first).start..self.range(last).end)
     }
 

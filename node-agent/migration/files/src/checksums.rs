@@ -18,7 +18,8 @@ use dray_process::checksums::Checksums;
 /// Computes the checksums of a directory tree that isn't being modified. Ownership is omitted, because a
 /// checkpoint may be restored with different UIDs and GIDs.
 pub(super) fn of_tree(root: &TreeRoot, prefix: &str, with_inodes: bool) -> io::Result<Checksums> {
-    let (mut sums, mut pending) = (Checksums::default(), vec![Vec::new()]);
+    let mut sums = Checksums::default();
+    let mut pending = vec![Vec::new()];
     while let Some(parent) = pending.pop() {
         let directory = root.directory(&path_of(&parent))?;
         for name in names(&directory)? {
@@ -50,7 +51,8 @@ fn identity(directory: &OwnedFd, name: &OsStr) -> io::Result<String> {
 
 fn add_entry(directory: &OwnedFd, name: &OsStr, label: &str, sums: &mut Checksums) -> io::Result<FileType> {
     let stat = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
-    let (kind, mode) = (FileType::from_raw_mode(stat.st_mode), stat.st_mode);
+    let kind = FileType::from_raw_mode(stat.st_mode);
+    let mode = stat.st_mode;
     if kind == FileType::RegularFile {
         sums.add_item(label, format!("mode {mode:o} and {} bytes", size(&stat)))?;
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOATIME | OFlags::CLOEXEC;

@@ -53,7 +53,8 @@ pub(super) fn remove_node(parent: &OwnedFd, name: &OsStr) -> Result<(), Errno> {
 /// Sets a file's owner, mode and extended attributes. The owner comes first, because `chown` clears setuid
 /// bits and file capabilities.
 pub(super) fn set_metadata(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<(), TreeApplyError> {
-    let (uid, gid) = (Uid::from_raw(entry.uid), Gid::from_raw(entry.gid));
+    let uid = Uid::from_raw(entry.uid);
+    let gid = Gid::from_raw(entry.gid);
     chownat(parent, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)
         .map_err(|cause| failed("set the owner of", &entry.path, cause))?;
     if entry.kind() != EntryKind::Symlink {

@@ -209,7 +209,9 @@ mod tests {
     #[test]
     fn detects_missing_duplicated_and_reordered_frames() {
         let good = stream(&[b"one".to_vec(), b"two".to_vec()]);
-        let (one, two, end) = (&good[..11], &good[11..22], &good[22..]);
+        let one = &good[..11];
+        let two = &good[11..22];
+        let end = &good[22..];
         for bad in [[one, end, &[]], [two, one, end], [one, one, end]] {
             assert!(matches!(read_all(&bad.concat()), Err(FrameError::Digest)));
         }

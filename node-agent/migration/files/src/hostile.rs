@@ -44,7 +44,8 @@ fn after_root(entries: Vec<Entry>) -> Vec<u8> {
 /// Applies a stream that must fail, asserts that a sibling directory is untouched, and returns the error.
 fn apply_expecting_error(stream: &[u8]) -> TreeApplyError {
     let home = TempDir::new().unwrap();
-    let (inside, outside) = (home.path().join("inside"), home.path().join("outside"));
+    let inside = home.path().join("inside");
+    let outside = home.path().join("outside");
     fs::create_dir(&inside).unwrap();
     fs::create_dir(&outside).unwrap();
     fs::write(outside.join("file"), b"untouched").unwrap();
@@ -162,7 +163,8 @@ fn rejects_invalid_entries() {
         vec![entry(EntryKind::File, "a"), link_to(EntryKind::HardLink, "a", "a")],
         "conflicts with",
     );
-    let (text, other) = (link_to(EntryKind::Symlink, "a", "b"), link_to(EntryKind::Symlink, "a", "c"));
+    let text = link_to(EntryKind::Symlink, "a", "b");
+    let other = link_to(EntryKind::Symlink, "a", "c");
     check_entries(vec![text, other], "conflicts with");
     check_entries(vec![entry(EntryKind::Unknown, "what")], "unknown entry type");
     check_entries(vec![entry(EntryKind::File, "")], "root is not a directory");

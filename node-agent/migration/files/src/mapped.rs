@@ -129,7 +129,8 @@ pub fn distinct_mappers(mut pids: Vec<i32>) -> Vec<i32> {
 /// count too, because they may have been writable a moment ago.
 fn parse_shared_mapping(line: &[u8], pid: i32) -> Option<MappedFile> {
     let mut fields = line.splitn(6, |byte| *byte == b' ');
-    let (range, flags) = (text(fields.next()?)?, fields.next()?);
+    let range = text(fields.next()?)?;
+    let flags = fields.next()?;
     if flags.get(3) != Some(&b's') {
         return None;
     }

@@ -169,9 +169,11 @@ impl<W: Write> RoundSender<'_, W> {
         }
         let is_hard_linked = found.stat.st_nlink > 1 && found.entry.kind() != EntryKind::Directory;
         if is_hard_linked && let Some((id, leader)) = self.link_targets.get(&found.stat.st_ino) {
-            let (id, target) = (*id, leader.clone());
+            let id = *id;
+            let target = leader.clone();
             self.tree.add_link(found.path, id);
-            let (path, kind) = (found.path.to_vec(), EntryKind::HardLink as i32);
+            let path = found.path.to_vec();
+            let kind = EntryKind::HardLink as i32;
             return self.announce(&Entry { path, kind, target, ..Entry::default() });
         }
         self.check_inode_is_free(&found.entry)?;
@@ -179,7 +181,8 @@ impl<W: Write> RoundSender<'_, W> {
         if found.file.is_some() {
             found.entry.block_bytes = blocks.block_size();
         }
-        let (inode, path) = (found.stat.st_ino, found.path);
+        let inode = found.stat.st_ino;
+        let path = found.path;
         let id = self.send_entry(found, blocks, true)?;
         if is_hard_linked {
             self.link_targets.insert(inode, (id, path.to_vec()));
@@ -262,8 +265,10 @@ impl<W: Write> RoundSender<'_, W> {
         mut announced: bool,
     ) -> Result<CompareOutcome, ContentError> {
         let Some(file) = &found.file else { return Ok(CompareOutcome::Complete) };
-        let (out, summary) = (&mut self.out, &mut self.summary);
-        let (started, mut sending) = (Instant::now(), Duration::ZERO);
+        let out = &mut self.out;
+        let summary = &mut self.summary;
+        let started = Instant::now();
+        let mut sending = Duration::ZERO;
         let mut emit = |record: &TreeRecord<'_>| {
             let started = Instant::now();
             if !std::mem::replace(&mut announced, true) {
@@ -277,7 +282,8 @@ impl<W: Write> RoundSender<'_, W> {
             sending += started.elapsed();
             sent
         };
-        let (size, buffer) = (found.entry.size, &mut self.buffer);
+        let size = found.entry.size;
+        let buffer = &mut self.buffer;
         let outcome =
             FileDiff { file, size, blocks, buffer, should_continue: self.should_continue }.send(&mut emit);
         if matches!(outcome, Ok(CompareOutcome::Complete)) {

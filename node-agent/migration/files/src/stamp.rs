@@ -30,8 +30,10 @@ pub(super) struct FileStamp {
 
 impl FileStamp {
     pub(super) fn of(stat: &Stat, settled: bool, round: u32) -> Self {
-        let (inode, size) = (stat.st_ino, size(stat));
-        let (ctime, mtime) = (ctime_of(stat), (stat.st_mtime, stat.st_mtime_nsec));
+        let inode = stat.st_ino;
+        let size = size(stat);
+        let ctime = ctime_of(stat);
+        let mtime = (stat.st_mtime, stat.st_mtime_nsec);
         let needs_listing = FileType::from_raw_mode(stat.st_mode).is_dir();
         Self { inode, ctime, mtime, size, settled, needs_listing, round, resent_bytes: None, left_bytes: 0 }
     }

@@ -172,7 +172,8 @@ impl TreeModel {
     fn create_node(&mut self, entry: &Entry) -> NodeId {
         let id = NodeId(self.next_id);
         self.next_id += 1;
-        let (kind, immutable_digest) = (entry.kind(), entry_immutable_digest(entry));
+        let kind = entry.kind();
+        let immutable_digest = entry_immutable_digest(entry);
         let node = Node {
             kind,
             inode: entry.inode,

@@ -245,7 +245,8 @@ fn names(dir: &Path) -> io::Result<Vec<String>> {
 }
 
 fn attributes(dir: &Path) -> io::Result<BTreeMap<String, Vec<u8>>> {
-    let (mut list, mut value) = ([0; ATTRIBUTE_BYTES_MAX], [0; ATTRIBUTE_BYTES_MAX]);
+    let mut list = [0; ATTRIBUTE_BYTES_MAX];
+    let mut value = [0; ATTRIBUTE_BYTES_MAX];
     let length = listxattr(dir, &mut list)?;
     let names = String::from_utf8_lossy(&list[..length]);
     let read = |name: &str| {

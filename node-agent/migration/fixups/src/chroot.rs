@@ -56,8 +56,8 @@ pub fn ensure_proc_stub(init: i32) -> io::Result<()> {
     let tids = tids
         .filter_map(|thread| container_pid(thread.file_name().to_str()?.parse().ok()?).ok()?)
         .map(|tid| tid.to_string());
-    let (root, tids): (_, BTreeSet<String>) =
-        (open(format!("/proc/{init}/root"), DIRECTORY, Mode::empty())?, tids.collect());
+    let root = open(format!("/proc/{init}/root"), DIRECTORY, Mode::empty())?;
+    let tids: BTreeSet<String> = tids.collect();
     as_owner_of(&root, || create_stub(&root, &tids))
 }
 

@@ -74,7 +74,8 @@ fn waits_for_local_peer(socket: &TcpStream) -> io::Result<bool> {
 
 /// Whether both ends of a connection are in the same task.
 pub fn is_within_task(own: SocketAddr, peer: SocketAddr) -> bool {
-    let (own, peer) = (own.ip().to_canonical(), peer.ip().to_canonical());
+    let own = own.ip().to_canonical();
+    let peer = peer.ip().to_canonical();
     peer == own || peer.is_loopback() || own.is_loopback()
 }
 
@@ -91,8 +92,8 @@ fn send_window_probe(socket: &impl AsFd) -> io::Result<()> {
 fn sockets(pid: i32) -> Result<impl Iterator<Item = Result<(i32, OwnedFd), OsError>>, OsError> {
     let failed = move |cause| OsError::new(format!("access the sockets of process {pid}"), cause);
     let is_socket = |link: &Path| link.to_string_lossy().starts_with("socket:");
-    let (owner, numbers) =
-        (FdOwner::open(pid).map_err(failed)?, descriptors(pid, is_socket).map_err(failed)?);
+    let owner = FdOwner::open(pid).map_err(failed)?;
+    let numbers = descriptors(pid, is_socket).map_err(failed)?;
     let duplicate = move |fd| Ok(owner.duplicate(fd).map_err(failed)?.map(|socket| (fd, socket)));
     Ok(numbers.into_iter().map(duplicate).filter_map(Result::transpose))
 }

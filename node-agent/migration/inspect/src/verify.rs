@@ -121,7 +121,8 @@ impl EarlyInspection {
             let contents = ContentChecksums::of_source(&container).map_err(VerifyError::Inspect)?;
             contents.write(&spec.images).map_err(VerifyError::Snapshot)?;
         }
-        let (numbers, stdio) = (inspection.threads(&container).map_err(VerifyError::Inspect)?, spec.stdio);
+        let numbers = inspection.threads(&container).map_err(VerifyError::Inspect)?;
+        let stdio = spec.stdio;
         Ok(PendingSnapshot(BackgroundJob::spawn(move || {
             raise_priority(THIS_THREAD);
             let has = inspection.processes(&container, &numbers)?.finish(&container, stdio)?;
@@ -192,8 +193,8 @@ impl RestoreVerifier {
     /// Starts a background inspection of the state that CRIU has restored by the end of `post-restore`.
     pub fn start_early_inspection(&mut self, verify: VerifyMode) {
         if verify != VerifyMode::Security {
-            let (container, numbers) =
-                (self.container.clone(), inspect::expected_fds(&self.expected, &self.container));
+            let container = self.container.clone();
+            let numbers = inspect::expected_fds(&self.expected, &self.container);
             self.early = Some(BackgroundJob::spawn(move || {
                 Inspection::mappings(&container)?.processes(&container, &numbers)
             }));
@@ -209,7 +210,8 @@ impl RestoreVerifier {
         added_restrictions: &BTreeSet<AddedRestriction>,
     ) -> Result<(), VerifyError> {
         let early = self.early.take();
-        let (Self { expected, container, .. }, RestoreSpec { verify, cgroups, images, .. }) = (&*self, spec);
+        let Self { expected, container, .. } = &*self;
+        let RestoreSpec { verify, cgroups, images, .. } = spec;
         if let Some(security) = &spec.security_context
             && let Some(excess) = confinement::find_violation(container, security, &spec.mounts)
                 .map_err(VerifyError::Inspect)?

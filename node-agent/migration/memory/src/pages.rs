@@ -111,7 +111,8 @@ impl PageStore {
     pub fn create(spill_dir: &Path, memory_bytes: u64) -> Result<Self, PageStoreError> {
         let backing = Backing::new(memory_bytes / PAGE_BYTES * PAGE_BYTES)
             .context("create the store for received memory pages")?;
-        let (spill_dir, slots) = (spill_dir.to_owned(), SlotAllocator::default());
+        let spill_dir = spill_dir.to_owned();
+        let slots = SlotAllocator::default();
         Ok(Self {
             spill_dir,
             backing,

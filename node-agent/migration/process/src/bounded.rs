@@ -11,7 +11,8 @@ pub const TEXT_BYTES_MAX: u64 = 64 << 20;
 
 /// Reads a whole file into a string. Fails if the file exceeds [`TEXT_BYTES_MAX`].
 pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
-    let (mut file, mut text) = (File::open(&path)?.take(TEXT_BYTES_MAX), String::with_capacity(8 << 10));
+    let mut file = File::open(&path)?.take(TEXT_BYTES_MAX);
+    let mut text = String::with_capacity(8 << 10);
     file.read_to_string(&mut text)?;
     if file.limit() == 0 {
         return Err(io::Error::other(format!("{} exceeds {TEXT_BYTES_MAX} bytes", path.as_ref().display())));

@@ -49,7 +49,8 @@ impl Checksums {
     /// Computes the checksums of a volume's disk image, bypassing cached pages to read what is on disk.
     /// The sorted ranges `zeroed` count as holes.
     pub fn of_image(name: &str, path: &Path, zeroed: &[Range<u64>]) -> io::Result<Self> {
-        let (image, mut sums) = (File::open(path)?, Self::default());
+        let image = File::open(path)?;
+        let mut sums = Self::default();
         let size = image.metadata()?.len();
         fadvise(&image, 0, None, Advice::DontNeed)?;
         sums.add_item(name, format!("{size} bytes"))?;
@@ -137,7 +138,8 @@ pub fn for_each_extent(
     range: Range<u64>,
     mut visit: impl FnMut(Range<u64>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let (mut at, end) = (range.start, range.end.min(file.metadata()?.len()));
+    let mut at = range.start;
+    let end = range.end.min(file.metadata()?.len());
     while at < end {
         let start = match seek(file, SeekFrom::Data(at)) {
             Err(Errno::NXIO) => break,
@@ -189,7 +191,9 @@ mod tests {
 
     #[test]
     fn locates_differences_and_treats_zeros_as_holes() {
-        let (size, a, b) = (3 * MIB + 5, (MIB, &b"a"[..]), (3 * MIB + 4, &b"b"[..]));
+        let size = 3 * MIB + 5;
+        let a = (MIB, &b"a"[..]);
+        let b = (3 * MIB + 4, &b"b"[..]);
         for (target, expected) in [
             (of_file(size, &[a, b, (2 * MIB, &[0; 9000])]), None),
             (of_file(size, &[a]), Some("disk differs in the MiB at 0x300000")),

@@ -25,7 +25,8 @@ pub struct MapsLine<'a> {
 impl<'a> MapsLine<'a> {
     /// Returns `None` for other lines, such as the statistics in `smaps`.
     pub fn parse(line: &'a str) -> Option<Self> {
-        let (mut fields, hex) = (line.splitn(6, ' '), |digits| u64::from_str_radix(digits, 16).ok());
+        let mut fields = line.splitn(6, ' ');
+        let hex = |digits| u64::from_str_radix(digits, 16).ok();
         let (start, end) = fields.next()?.split_once('-')?;
         Some(Self {
             span: Span { start: hex(start)?, end: hex(end)? },

@@ -145,7 +145,8 @@ impl Ranges {
     /// Returns the pages that are in either set.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
-        let (mut left, mut right) = (self.iter().peekable(), other.iter().peekable());
+        let mut left = self.iter().peekable();
+        let mut right = other.iter().peekable();
         let mut merged = Self(Vec::with_capacity(self.0.len() + other.0.len()));
         while let Some(span) = match (left.peek(), right.peek()) {
             (Some(a), Some(b)) if a <= b => left.next(),
@@ -161,7 +162,8 @@ impl Ranges {
     /// Returns the pages that are in both sets.
     #[must_use]
     pub fn intersect(&self, other: &Self) -> Self {
-        let (mut left, mut right) = (self.iter().peekable(), other.iter().peekable());
+        let mut left = self.iter().peekable();
+        let mut right = other.iter().peekable();
         let mut common = Self::new();
         while let (Some(a), Some(b)) = (left.peek().copied(), right.peek().copied()) {
             common.append(a.intersect(b));

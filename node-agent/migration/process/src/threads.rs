@@ -45,7 +45,8 @@ pub fn map_in_parallel<T: Send, R: Send>(
     static CPUS: OnceLock<usize> = OnceLock::new();
     let cpus = *CPUS.get_or_init(|| thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX));
     let items = items.into_iter();
-    let (threads, pending) = (items.len().min(cpus), Mutex::new(items.enumerate()));
+    let threads = items.len().min(cpus);
+    let pending = Mutex::new(items.enumerate());
     let next = || pending.lock().unwrap_or_else(PoisonError::into_inner).next();
     let drain = || std::iter::from_fn(next).map(|(at, item)| (at, work(item))).collect::<Vec<_>>();
     let mut results = thread::scope(|scope| {

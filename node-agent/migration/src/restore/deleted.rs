@@ -23,7 +23,8 @@ pub(super) fn hand_over(spec: &RestoreSpec, received: &[ReceivedMemfd]) -> Resul
         let MemfdKind::Deleted { mount } = &origin.kind else { continue };
         let staged =
             spec.mounts.iter().find(|other| other.path == *mount).map_or(&spec.root, |other| &other.source);
-        let (name, id) = (origin.stand_in(), [origin.device, origin.inode]);
+        let name = origin.stand_in();
+        let id = [origin.device, origin.inode];
         let file = staged.join(&name);
         // CRIU makes a ghost for each use of a file whose inode number has more than 32 bits.
         let same = ghosts.iter().filter(|ghost| ghost.id == id);

@@ -27,7 +27,8 @@ pub(super) fn hand_over(
         .map(|ReceivedMemfd { origin, file }| (memfd_key(origin.inode, origin.huge_page_bytes() > 0), file))
         .unzip();
     let mut used = make_external(&spec.images, &keys)?;
-    let (mut inherited, mut seals) = (Vec::new(), PendingSeals::default());
+    let mut inherited = Vec::new();
+    let mut seals = PendingSeals::default();
     for (key, file) in keys.into_iter().zip(files) {
         let Some(attributes) = used.remove(&key) else { continue };
         set_attributes(file.as_fd(), attributes, spec).context("set the size and owner of a memfd")?;
@@ -55,7 +56,8 @@ pub(super) fn set_attributes(
         });
         mapped.or(ranges.is_empty().then_some(id)).ok_or(io::ErrorKind::PermissionDenied)
     };
-    let (uid, gid) = (Uid::from_raw(on_host(attributes.uid)?), Gid::from_raw(on_host(attributes.gid)?));
+    let uid = Uid::from_raw(on_host(attributes.uid)?);
+    let gid = Gid::from_raw(on_host(attributes.gid)?);
     ftruncate(file, attributes.size)?;
     fchown(file, Some(uid), Some(gid))?;
     Ok(fchmod(file, Mode::from_raw_mode(attributes.mode))?)

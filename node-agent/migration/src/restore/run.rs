@@ -162,7 +162,8 @@ impl<'a> RestoreRun<'a> {
 
     /// Loads the expected state against which the restored container is verified.
     fn load_expected(&mut self) -> HookResult {
-        let (init, freezer) = (self.init()?, self.freezer()?);
+        let init = self.init()?;
+        let freezer = self.freezer()?;
         let expected = self.snapshot_loader.take().map(|loader| loader.finish(init, &freezer, self.spec));
         self.expected = expected.transpose().map_err(|error| refusal(&error))?;
         Ok(())
@@ -237,7 +238,9 @@ impl<'a> RestoreRun<'a> {
     /// Places the restored init in the container's cgroups. It has no children yet, so those that CRIU
     /// creates later inherit the cgroups.
     fn enter_cgroups(&mut self) -> HookResult {
-        let (init, freezer, tree) = (self.init()?, self.freezer()?, &self.inputs.cgroups);
+        let init = self.init()?;
+        let freezer = self.freezer()?;
+        let tree = &self.inputs.cgroups;
         tree.create(&freezer).map_err(|error| refusal(&error))?;
         let entered = self.spec.cgroups.iter().try_for_each(|dir| {
             let dir = &if dir == freezer.dir() { dir.join(tree.of_init()) } else { dir.clone() };

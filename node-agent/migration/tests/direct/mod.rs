@@ -14,7 +14,8 @@ struct Page([u8; PAGE]);
 
 /// Reads changing content into the same buffer in an endless loop.
 pub fn read_forever(ready: impl Fn()) {
-    let (file, mut buffer) = (contents(), vec![Page([0; PAGE]); PAGES / 2]);
+    let file = contents();
+    let mut buffer = vec![Page([0; PAGE]); PAGES / 2];
     ready();
     for from in (0..PAGES / 2).cycle() {
         read(&file, &mut buffer, from);
@@ -23,7 +24,8 @@ pub fn read_forever(ready: impl Fn()) {
 
 /// Reads into the buffer once per line on stdin.
 pub fn read_on_command(ready: impl Fn()) {
-    let (file, mut buffer) = (contents(), vec![Page([0; PAGE]); PAGES / 2]);
+    let file = contents();
+    let mut buffer = vec![Page([0; PAGE]); PAGES / 2];
     ready();
     for (from, _) in stdin().lock().lines().enumerate() {
         read(&file, &mut buffer, from);

@@ -148,7 +148,8 @@ impl Mutator {
         let access = ProtFlags::READ | ProtFlags::WRITE;
         // Hint at a nearby address, which often reuses a recently unmapped range.
         let hint = self.mappings.last().map_or(0, |last| last.start.wrapping_sub(pages * PAGE));
-        let (hint, length) = (ptr::without_provenance_mut(hint), pages * PAGE);
+        let hint = ptr::without_provenance_mut(hint);
+        let length = pages * PAGE;
         let offset = PAGE as u64 * self.random.random_range(0..100);
         // SAFETY: without MAP_FIXED the kernel picks addresses that nobody uses.
         let start = unsafe {

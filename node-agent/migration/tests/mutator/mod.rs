@@ -40,7 +40,8 @@ impl Mutator {
     }
 
     fn bytes(&mut self, most: u64) -> Vec<u8> {
-        let (length, value) = (self.random(most), self.random(255));
+        let length = self.random(most);
+        let value = self.random(255);
         (0..length).map(|at| (value + at / 1000) as u8).collect()
     }
 
@@ -102,7 +103,8 @@ impl Mutator {
     }
 
     fn punch(&mut self, path: &Path) {
-        let (offset, length) = (self.random(64) << 12, (self.random(64) + 1) << 10);
+        let offset = self.random(64) << 12;
+        let length = (self.random(64) + 1) << 10;
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         drop(file(path).map(|file| fallocate(file, flags, offset, length)));
     }
@@ -155,7 +157,8 @@ impl Mutator {
             }
             1 => drop(self.mappings.pop()),
             _ => {
-                let (offset, value) = (self.random(1 << 20), self.random(255));
+                let offset = self.random(1 << 20);
+                let value = self.random(255);
                 if let Some(mapping) = self.mappings.last_mut() {
                     mapping.poke(offset as usize, value as u8);
                 }

@@ -163,7 +163,8 @@ fn content(seed: u64, page: usize) -> [u64; PAGE / 8] {
     let mut state =
         (page as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ seed.wrapping_mul(0xd134_2543_de82_ef95);
     // Without optimization, an iterator would be several times slower than this loop.
-    let (mut words, mut at) = ([0; PAGE / 8], 0);
+    let mut words = [0; PAGE / 8];
+    let mut at = 0;
     while at < PAGE / 8 {
         state ^= state << 13;
         state ^= state >> 7;
@@ -189,7 +190,8 @@ fn on_threads(count: usize, children: &[i32], work: impl Fn(usize) + Sync) {
     let barrier = Barrier::new(count + 1);
     thread::scope(|scope| {
         for number in 0..count {
-            let (work, barrier) = (&work, &barrier);
+            let work = &work;
+            let barrier = &barrier;
             scope.spawn(move || {
                 barrier.wait();
                 work(number);
@@ -412,7 +414,8 @@ fn calls() {
     let mut copy = vec![0; 8 * MIB];
     file.read_exact_at(&mut copy, 0).expect("read");
     assert!(copy == bytes[tail..]);
-    let (middle, pages) = (32 * MIB, 256);
+    let middle = 32 * MIB;
+    let pages = 256;
     file.read_exact_at(&mut bytes[middle..middle + pages * PAGE], 0).expect("read into missing memory");
     assert!(bytes[middle..middle + pages * PAGE] == copy[..pages * PAGE]);
     for at in (16 * MIB..17 * MIB).step_by(3 * PAGE) {
@@ -427,7 +430,8 @@ fn calls() {
 /// Checks that `PROT_NONE` and read-only mappings get their content too.
 fn protected() {
     let memory = Memory::filled(32 * MIB, 17);
-    let (none, read_only) = (memory.part(100, 2000), memory.part(4000, 2000));
+    let none = memory.part(100, 2000);
+    let read_only = memory.part(4000, 2000);
     none.protect(libc::PROT_NONE);
     read_only.protect(libc::PROT_READ);
     wait(&[]);

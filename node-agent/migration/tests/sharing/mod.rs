@@ -29,7 +29,8 @@ pub fn run(ready: impl Fn()) {
     ready();
     let mut random = StdRng::seed_from_u64(1);
     loop {
-        let (page, value) = (random.random_range(0..PAGES), random.random());
+        let page = random.random_range(0..PAGES);
+        let value = random.random();
         // SAFETY: the offset is within both mappings, which are never unmapped.
         let at = [named, nameless].map(|start| unsafe { start.cast::<u8>().byte_add(page * PAGE) });
         match random.random_range(0..10) {

@@ -20,7 +20,8 @@ pub fn remap_on_command(report: impl Fn(&str)) {
     // SAFETY: the range is the mapping created above, and this advice doesn't change its content.
     unsafe { madvise(area, 5 * TABLE_BYTES, Advice::LinuxNoHugepage) }.expect("madvise");
     let first = area.map_addr(|address| address.next_multiple_of(TABLE_BYTES));
-    let (from, to) = (first, first.wrapping_byte_add(2 * TABLE_BYTES));
+    let from = first;
+    let to = first.wrapping_byte_add(2 * TABLE_BYTES);
     fill(from, 1);
     fill(to, 2);
     report("ready");

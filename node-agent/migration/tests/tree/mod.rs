@@ -105,9 +105,11 @@ fn data(path: &Path) -> Vec<(u64, u64)> {
 /// Asserts that `copy` is identical to `tree`, and names the first path that differs.
 #[track_caller]
 pub(crate) fn assert_same(copy: &Path, tree: &Path) {
-    let (mut copy, mut tree) = (snapshot_tree(copy), snapshot_tree(tree));
+    let mut copy = snapshot_tree(copy);
+    let mut tree = snapshot_tree(tree);
     for path in tree.keys().chain(copy.keys()).cloned().collect::<std::collections::BTreeSet<_>>() {
-        let (copy, tree) = (copy.remove(&path), tree.remove(&path));
+        let copy = copy.remove(&path);
+        let tree = tree.remove(&path);
         assert_eq!(copy, tree, "left: the copy, right: the original of {path:?}");
     }
 }

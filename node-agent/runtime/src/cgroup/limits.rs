@@ -174,7 +174,8 @@ impl Cgroup {
     /// exist.
     pub fn set_cpu_class(&self, class: CpuClass) -> Result<(), CgroupError> {
         let file = self.require_hierarchy(Controller::Cpu)?.dir.join("cpu.idle");
-        let (present, wanted) = (read_existing(&file)?, if class == CpuClass::Idle { "1" } else { "0" });
+        let present = read_existing(&file)?;
+        let wanted = if class == CpuClass::Idle { "1" } else { "0" };
         let exists = !present.is_empty() && (present.trim() == wanted || write_existing(&file, wanted)?);
         match class {
             CpuClass::Weighted(shares) if exists => self.set_cpu_shares(shares),

@@ -169,7 +169,8 @@ impl CgroupUsage {
         let [inactive, active, anonymous, cache] = keys.map(|key| value(&stat, key));
         self.working_set_bytes = self.memory_bytes.saturating_sub(inactive);
         self.unreclaimable_bytes = self.working_set_bytes.saturating_sub(active);
-        (self.anonymous_bytes, self.cache_bytes) = (anonymous, cache);
+        self.anonymous_bytes = anonymous;
+        self.cache_bytes = cache;
         Ok(())
     }
 }

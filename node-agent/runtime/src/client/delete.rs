@@ -33,7 +33,8 @@ impl Runtime {
     /// # Errors
     /// Fails if a resource could not be removed. The call can be retried.
     pub fn delete(&self, instance: &InstanceId) -> Result<(), DeleteError> {
-        let (dir, run_dir) = (self.instance_dir(instance), self.instance_run_dir(instance));
+        let dir = self.instance_dir(instance);
+        let run_dir = self.instance_run_dir(instance);
         let failed = |cause| OsError::new(format!("stop the shim of {instance}"), cause);
         if let Some(shim) = self.stop_shim(instance).map_err(failed)? {
             reap(&shim).map_err(failed)?;

@@ -105,7 +105,8 @@ fn search(ranges: &[(u32, Code)]) -> Code {
         return code.clone();
     }
     let (below, above) = ranges.split_at(ranges.len() / 2);
-    let (first_above, below) = (above[0].0, search(below));
+    let first_above = above[0].0;
+    let below = search(below);
     let branch = match u8::try_from(below.len()) {
         Ok(skip) => vec![Instruction(BPF_JMP | BPF_JGE, skip, 0, first_above)],
         // Only an unconditional jump reaches further.
@@ -141,7 +142,8 @@ fn only_if(then: Code, arg: &LinuxSeccompArg) -> Result<Code, SeccompError> {
     };
     let word = |value: u64| u32::try_from(value).map_err(|_| SeccompError::Condition);
     let index = u32::try_from(arg.index()).ok().filter(|index| *index < 6).ok_or(SeccompError::Condition)?;
-    let (skip, value) = (u8::try_from(then.len()).map_err(|_| SeccompError::Condition)?, word(arg.value())?);
+    let skip = u8::try_from(then.len()).map_err(|_| SeccompError::Condition)?;
+    let value = word(arg.value())?;
     let holds = |comparison, value| Instruction(BPF_JMP | comparison, 0, skip, value);
     let fails = |comparison| Instruction(BPF_JMP | comparison, skip, 0, value);
     let test = match arg.op() {
@@ -197,7 +199,8 @@ mod tests {
     /// Runs a filter as the kernel does, on the 32-bit words of `struct seccomp_data`.
     fn run(filter: &SeccompFilter, architecture: u32, number: u32, argument: u32) -> u32 {
         let data = [number, architecture, 0, 0, argument, 0, argument, 0, argument, 0];
-        let (mut at, mut loaded) = (0, 0);
+        let mut at = 0;
+        let mut loaded = 0;
         loop {
             let Instruction(code, yes, no, k) = filter.0[at];
             let branch = |holds| usize::from(if holds { yes } else { no });
@@ -267,7 +270,9 @@ mod tests {
     fn default_profile_returns_expected_errnos() {
         const NO_SUCH_CALL: i64 = 4000;
         const UPPER_HALF: u64 = 1 << 32;
-        let (unix, alg, vsock) = (1, 38, 40);
+        let unix = 1;
+        let alg = 38;
+        let vsock = 40;
         let answers = std::thread::spawn(move || {
             // The filter applies to this thread only.
             nix::sys::prctl::set_no_new_privs().expect("no new privileges");
@@ -283,7 +288,8 @@ mod tests {
             )
         });
         let (sockets, pairs, personalities, others) = answers.join().expect("answers");
-        let (forbidden, unknown) = (Some(libc::EPERM), Some(libc::ENOSYS));
+        let forbidden = Some(libc::EPERM);
+        let unknown = Some(libc::ENOSYS);
         assert_eq!(sockets, [None, forbidden, forbidden, forbidden, forbidden]);
         assert_eq!(pairs, [Some(libc::EFAULT), forbidden, forbidden, forbidden, forbidden]);
         assert_eq!(personalities, [None, forbidden]);

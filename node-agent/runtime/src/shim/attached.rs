@@ -106,7 +106,8 @@ mod tests {
         listeners.add(ours);
         (0..BACKLOG_BYTES / 1024).for_each(|_| listeners.broadcast(AttachPacket::Stdout(&[0; 4096])));
         listeners.broadcast_exit(7);
-        let (mut packet, mut others) = (vec![0; AttachPacket::BYTES_MAX], Vec::new());
+        let mut packet = vec![0; AttachPacket::BYTES_MAX];
+        let mut others = Vec::new();
         while let Ok((length, _)) = recv(&theirs, &mut packet[..], RecvFlags::DONTWAIT) {
             match AttachPacket::parse(&packet[..length]).unwrap() {
                 AttachPacket::Stdout(_) => {}

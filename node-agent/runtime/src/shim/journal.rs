@@ -30,7 +30,8 @@ pub(super) struct Journal {
 
 impl Journal {
     pub(super) fn new(fields: &BTreeMap<String, String>) -> io::Result<Journal> {
-        let (socket, mut common) = (UnixDatagram::unbound()?, Vec::new());
+        let socket = UnixDatagram::unbound()?;
+        let mut common = Vec::new();
         socket.set_write_timeout(Some(BATCH_TIME_MAX))?;
         fields.iter().for_each(|(name, value)| encode(&mut common, name, value.as_bytes()));
         Ok(Journal { socket, common, batch_start: None, retry_at: Instant::now(), dropped: 0 })

@@ -148,7 +148,8 @@ impl LogWriter {
     fn rotate(&mut self) -> io::Result<()> {
         let begins = self.start_offset + self.written;
         self.file = open_file(&self.dir, begins)?;
-        (self.start_offset, self.written) = (begins, 0);
+        self.start_offset = begins;
+        self.written = 0;
         let files = log_files(&self.dir)?;
         let too_many = files.len().saturating_sub(self.limits.files.max(1) as usize);
         files.values().take(too_many).try_for_each(fs::remove_file)

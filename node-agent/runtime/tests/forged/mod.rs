@@ -188,10 +188,12 @@ fn resume(
 
 #[test]
 fn rejects_forged_images_before_criu_runs() {
-    let (a, b) = (Node::new(), Node::new());
+    let a = Node::new();
+    let b = Node::new();
     let (first, container) = start_logging_script(&a, &format!("sleep 1000 & {COUNTER}"));
     let checkpoint = dump_container(&container, &first);
-    let (images, real) = (checkpoint.images(), checkpoint.dir.path().join("real"));
+    let images = checkpoint.images();
+    let real = checkpoint.dir.path().join("real");
     copy(images.clone(), real.clone());
     for (expected, forge) in FORGERIES {
         eprintln!("expecting: {expected}");
@@ -210,7 +212,8 @@ fn rejects_forged_images_before_criu_runs() {
 fn restore_adds_target_restrictions() {
     // Without flags, unshare(2) does nothing.
     const UNSHARE_LOOP: &str = "while :; do busybox unshare true 2>/dev/null; echo $?; sleep 0.02; done";
-    let (a, b) = (Node::new(), Node::new());
+    let a = Node::new();
+    let b = Node::new();
     let mut from = a.bundle("count-0@1", &sh(UNSHARE_LOOP));
     let lax = serde_json::json!({
         "defaultAction": "SCMP_ACT_ALLOW",
@@ -235,13 +238,15 @@ fn restore_adds_target_restrictions() {
         );
         assert!(read("mountinfo").contains(" /sys /proc/sys ro"));
         assert_eq!(read("root/proc/interrupts"), "");
-        (from, container) = (to, restored);
+        from = to;
+        container = restored;
     }
 }
 
 #[test]
 fn deleted_file_under_symlink_is_not_created_on_host() {
-    let (a, b) = (Node::new(), Node::new());
+    let a = Node::new();
+    let b = Node::new();
     let open_to_all = b.dir.path().join("open");
     fs::create_dir(&open_to_all).expect("mkdir");
     fs::set_permissions(&open_to_all, Permissions::from_mode(0o777)).expect("chmod");

@@ -202,9 +202,12 @@ impl Task {
 
 /// Describes the process's controlling terminal and each terminal that it has open, one line each.
 fn describe(process: &Process) -> Vec<String> {
-    let (stat, status) = (process.stat().expect("stat"), process.status().expect("status"));
+    let stat = process.stat().expect("stat");
+    let status = process.status().expect("status");
     let name = crate::memory::container_pid(process.pid);
-    let (terminal, foreground, pending) = (stat.tty_nr, stat.tpgid == stat.pgrp, status.shdpnd);
+    let terminal = stat.tty_nr;
+    let foreground = stat.tpgid == stat.pgrp;
+    let pending = status.shdpnd;
     let mut lines =
         vec![format!("{name} has terminal {terminal}, foreground {foreground}, signals {pending:x}")];
     let pidfd = pidfd_open(Pid::from_raw(process.pid).expect("a pid"), PidfdFlags::empty()).expect("pidfd");

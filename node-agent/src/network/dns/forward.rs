@@ -146,7 +146,8 @@ impl Upstreams {
         options.preserve_intermediates = true;
         options.use_hosts_file = ResolveHosts::Never;
         let one = |server: &NameServerConfig| {
-            let (domain, search) = (config.domain().cloned(), config.search().to_vec());
+            let domain = config.domain().cloned();
+            let search = config.search().to_vec();
             let config = ResolverConfig::from_parts(domain, search, vec![server.clone()]);
             let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
             let resolver = builder.with_options(options.clone()).build().map_err(io::Error::other)?;
@@ -230,7 +231,8 @@ mod tests {
     #[tokio::test]
     async fn first_responding_resolver_wins() {
         let address = |last| Ipv4Addr::new(192, 0, 2, last);
-        let (first, second) = (FakeReply::Address(address(1)), FakeReply::Address(address(2)));
+        let first = FakeReply::Address(address(1));
+        let second = FakeReply::Address(address(2));
         let cases = [
             ([first, second], Some(address(1))),
             ([FakeReply::Unknown, second], None),

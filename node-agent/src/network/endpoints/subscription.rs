@@ -61,7 +61,8 @@ impl SubscriptionHandle {
 pub(super) async fn run_stream(machine: Machine, node: NodeHandle, events: mpsc::Sender<SubscriptionEvent>) {
     // Spreads the nodes over the schedulers.
     let mut next: usize = machine.config.name.as_str().bytes().map(usize::from).sum();
-    let (mut failures, mut pause) = (0_usize, BACKOFF_RANGE[0]);
+    let mut failures = 0_usize;
+    let mut pause = BACKOFF_RANGE[0];
     let mut seen = None;
     loop {
         // Once another leader has admitted this node, its log is authoritative, even if it lacks entries seen

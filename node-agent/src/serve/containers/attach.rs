@@ -31,7 +31,8 @@ pub(super) async fn attach(
     let container = chosen.running(agent).await?;
     let ends = blocking(move || container.attach().context("failed to attach to the container"));
     let ends = ends.await.map_err(rpc::internal)?;
-    let (output, input) = (async_fd(ends.output)?, ends.input.map(async_fd).transpose()?);
+    let output = async_fd(ends.output)?;
+    let input = ends.input.map(async_fd).transpose()?;
     let attached = Attached { stdin: chosen.spec.stdin, tty: chosen.spec.tty };
     let (responses, receiver) = mpsc::channel(16);
     let mut assignment = agent.node.watch_assignment();

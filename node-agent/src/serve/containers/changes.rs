@@ -73,7 +73,8 @@ async fn read<T: Send + 'static>(
     chosen: &SelectedContainer,
     read: fn(&Machine, &WritableLayer) -> Result<T>,
 ) -> Result<T, Status> {
-    let (before, name) = (chosen.started(agent).await?, chosen.name.clone());
+    let before = chosen.started(agent).await?;
+    let name = chosen.name.clone();
     let result =
         agent.machine.blocking(move |machine| read(machine, &machine.runtime.writable_layer(&name)?)).await;
     let is_same =

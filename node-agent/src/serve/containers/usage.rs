@@ -59,7 +59,8 @@ fn counters(machine: &Machine, chosen: &SelectedContainer) -> Result<Option<Cont
     if cgroup.pids()?.is_empty() {
         return Ok(None);
     }
-    let (usage, at_ms) = (cgroup.usage()?, boot_ms());
+    let usage = cgroup.usage()?;
+    let at_ms = boot_ms();
     let io = usage.io.or_else(|| cgroup.process_io());
     let (received_bytes, sent_bytes) = cgroup.network_bytes().unzip();
     let counter = |us| duration(Duration::from_micros(us));

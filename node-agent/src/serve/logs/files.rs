@@ -209,7 +209,8 @@ pub(super) mod tests {
     #[test]
     fn follows_across_rotation_and_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let (logs, previous) = (dir.path().join("logs"), dir.path().join("previous"));
+        let logs = dir.path().join("logs");
+        let previous = dir.path().join("previous");
         let mut log = LogReader::open(&logs, None).unwrap();
         assert_eq!(texts(&mut log), "");
         write(&logs, 0, 1..3);

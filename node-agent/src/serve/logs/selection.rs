@@ -51,7 +51,8 @@ impl LogFilter {
     /// Returns the log entries buffered for `--tail`, once the end of the log is reached. Lines that start
     /// after this call are no longer filtered.
     pub(super) fn take_tail(&mut self) -> Vec<LogEntry> {
-        (self.since_ms, self.tail_lines) = (0, None);
+        self.since_ms = 0;
+        self.tail_lines = None;
         let tail = std::mem::take(&mut self.tail).into_iter();
         tail.filter(|(number, _)| *number >= self.first).map(|(_, piece)| piece).collect()
     }

@@ -143,7 +143,8 @@ mod tests {
         after.splice(1000..1000, [7; 5]);
         let hashes =
             |data: &[u8]| split_blocks(ContentType::Archive, data).into_iter().map(hash).collect::<Vec<_>>();
-        let (before, after) = (hashes(&before), hashes(&after));
+        let before = hashes(&before);
+        let after = hashes(&after);
         let new = after.iter().filter(|hash| !before.contains(hash)).count();
         assert!(after.len() > 16 && new <= 2, "{new} of {}", after.len());
     }

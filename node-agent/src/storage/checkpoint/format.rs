@@ -89,7 +89,8 @@ pub(super) fn write_preamble(out: &mut impl Write) -> std::io::Result<()> {
 
 /// Reads the magic bytes and the format version. Fails if the file is not a supported checkpoint.
 pub(super) fn read_preamble(from: &mut impl Read) -> Result<()> {
-    let (mut magic, mut version) = ([0; 8], [0; 4]);
+    let mut magic = [0; 8];
+    let mut version = [0; 4];
     from.read_exact(&mut magic).context("failed to read the magic bytes of the checkpoint file")?;
     ensure!(&magic == MAGIC, "not a Dray checkpoint file");
     from.read_exact(&mut version)?;
@@ -120,7 +121,8 @@ pub(super) fn read_section(from: &mut impl Read) -> Result<Option<(SectionKind, 
     }
     let [kind, l0, l1, l2, l3, c0, c1, c2, c3] = head;
     let kind = SectionKind::from_number(kind)?;
-    let (length, expected) = (u32::from_le_bytes([l0, l1, l2, l3]), u32::from_le_bytes([c0, c1, c2, c3]));
+    let length = u32::from_le_bytes([l0, l1, l2, l3]);
+    let expected = u32::from_le_bytes([c0, c1, c2, c3]);
     ensure!(length as usize <= SECTION_MAX, "checkpoint section of {length} bytes exceeds the size limit");
     let mut content = vec![0; length as usize];
     from.read_exact(&mut content).context("checkpoint file is truncated")?;

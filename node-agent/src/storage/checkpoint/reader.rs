@@ -58,9 +58,12 @@ impl ChainFile {
     fn scan(path: &Path) -> Result<ChainFile> {
         let mut file = BufReader::with_capacity(1 << 20, File::open(path)?);
         read_preamble(&mut file)?;
-        let (mut header, mut trailer) = (None, None);
-        let (mut sections, mut blocks) = (Vec::new(), 0_u32);
-        let (mut recipes, mut indexes) = (Vec::new(), Vec::new());
+        let mut header = None;
+        let mut trailer = None;
+        let mut sections = Vec::new();
+        let mut blocks = 0_u32;
+        let mut recipes = Vec::new();
+        let mut indexes = Vec::new();
         loop {
             let at = file.stream_position()?;
             let Some((kind, content)) = read_section(&mut file)? else { break };

@@ -148,10 +148,12 @@ async fn fetch(
         tokio::task::block_in_place(|| to.write_all(&chunk.data))
             .context("failed to write the checkpoint file")?;
     }
-    let (name, file) = (name.clone(), file.clone());
+    let name = name.clone();
+    let file = file.clone();
     let commit = move |store: &CheckpointStore| {
         to.sync_all().context("failed to sync the checkpoint file")?;
-        let (got, expected) = (describe(&temp_file, file.at_ms)?.digest, &file.digest);
+        let got = describe(&temp_file, file.at_ms)?.digest;
+        let expected = &file.digest;
         ensure!(
             got == *expected,
             "digest mismatch in the received checkpoint file: got {got}, expected {expected}"

@@ -230,7 +230,8 @@ fn commit_new_never_overwrites_and_removes_temp_file() {
 #[test]
 fn unsupported_format_error_names_both_versions() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, old) = (dir.path().join("old"), b"DRAYCKPT\x01\0\0\0sections");
+    let path = dir.path().join("old");
+    let old = b"DRAYCKPT\x01\0\0\0sections";
     std::fs::write(&path, old).unwrap();
     let refused = format!("{:#}", CheckpointChain::open(std::slice::from_ref(&path)).map(drop).unwrap_err());
     assert!(refused.contains("has format 1, and this agent supports only format 4"), "{refused}");

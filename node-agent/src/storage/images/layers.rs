@@ -83,7 +83,9 @@ impl ImageFetch<'_> {
         let fetches: Vec<_> = missing.into_iter().map(|layer| self.layer(&ingest, layer)).collect();
         let fetched = stream::iter(fetches).buffer_unordered(MAX_PARALLEL_LAYERS);
         fetched.try_collect::<()>().await.map_err(explain_full_disk)?;
-        let (reference, image, unpack) = (reference.clone(), image.clone(), self.unpack);
+        let reference = reference.clone();
+        let image = image.clone();
+        let unpack = self.unpack;
         let finish = move |machine: &Machine| {
             ingest.add_documents(&documents)?;
             if unpack {
@@ -101,8 +103,8 @@ impl ImageFetch<'_> {
         let reserve = &self.machine.limits.reserve;
         let free = reserve.free_bytes().failed_to("get the free space of", root)?;
         // Image metadata doesn't record a layer's unpacked size. Use the blob size as a lower bound.
-        let (needed, free) =
-            (blob_bytes.saturating_mul(1 + u64::from(self.unpack)), free.saturating_sub(reserve.bytes));
+        let needed = blob_bytes.saturating_mul(1 + u64::from(self.unpack));
+        let free = free.saturating_sub(reserve.bytes);
         ensure!(
             needed <= free,
             "not enough disk space: the image needs at least {} MiB, but {} has only {} MiB free beyond the reserve; {FREE_SPACE_HINT}",
@@ -114,7 +116,8 @@ impl ImageFetch<'_> {
     }
 
     async fn layer(&self, ingest: &Arc<ImageIngest>, layer: &Layer) -> Result<()> {
-        let (store, blob) = (ingest.clone(), layer.blob.clone());
+        let store = ingest.clone();
+        let blob = layer.blob.clone();
         let Some(_claim) = blocking(move || Ok(store.claim(&blob)?)).await? else {
             self.progress.set_transferred(&layer.blob.digest, layer.blob.size);
             return Ok(());
@@ -154,7 +157,9 @@ impl ImageFetch<'_> {
         let chunks = origin.open(&layer.blob).await.map_err(LayerError::Unavailable)?;
         self.progress.set_transferred(&layer.blob.digest, 0);
         let (to_disk, mut arrived) = mpsc::channel(MAX_BUFFERED_CHUNKS);
-        let (ingest, wanted, unpack) = (ingest.clone(), layer.clone(), self.unpack);
+        let ingest = ingest.clone();
+        let wanted = layer.clone();
+        let unpack = self.unpack;
         let limits = self.machine.limits.image;
         let storing = tokio::task::spawn_blocking(move || {
             let chunks = std::iter::from_fn(move || arrived.blocking_recv());

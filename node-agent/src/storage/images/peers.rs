@@ -17,7 +17,8 @@ pub(super) async fn fetch(
     let digest = reference.digest().context("image reference has no digest")?;
     let peer = Peer::new(&images.machine, holder)?;
     let documents = documents(&peer, digest).await?;
-    let (origins, unpack) = (&[LayerOrigin::Node(peer)], is_used_locally(images, digest));
+    let origins = &[LayerOrigin::Node(peer)];
+    let unpack = is_used_locally(images, digest);
     ImageFetch { machine: &images.machine, origins, progress, unpack }
         .run(reference, &documents.image(digest)?, documents)
         .await
@@ -49,7 +50,8 @@ async fn documents(peer: &Peer, digest: &Digest) -> Result<ImageDocuments> {
 
 /// Fetches an image index, manifest or config, verifies its digest, and adds it to `documents`.
 async fn document(peer: &Peer, digest: &Digest, documents: &mut ImageDocuments) -> Result<Vec<u8>> {
-    let (mut chunks, mut bytes) = (peer.open(digest).await?, Vec::new());
+    let mut chunks = peer.open(digest).await?;
+    let mut bytes = Vec::new();
     while let Some(chunk) = chunks.try_next().await? {
         bytes.extend_from_slice(&chunk);
         ensure!(bytes.len() as u64 <= MAX_DOCUMENT_BYTES, "image metadata {digest} is too large");

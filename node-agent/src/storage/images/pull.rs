@@ -69,7 +69,8 @@ pub(crate) async fn pull(
 
 impl PullSpec {
     fn parse(request: &wire::NodePullRequest) -> Result<PullSpec> {
-        let (reference, host): (ImageReference, _) = (request.reference.parse()?, Platform::host());
+        let reference: ImageReference = request.reference.parse()?;
+        let host = Platform::host();
         let platform = match request.platform.as_str() {
             "" => host.clone(),
             text => text.parse().map_err(anyhow::Error::msg)?,

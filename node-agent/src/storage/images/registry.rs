@@ -59,7 +59,8 @@ pub(crate) async fn push(
     request: &wire::NodePushRequest,
     progress: &ProgressTracker,
 ) -> Result<wire::StoredImage> {
-    let (reference, digest): (ImageReference, Digest) = (request.reference.parse()?, request.digest.parse()?);
+    let reference: ImageReference = request.reference.parse()?;
+    let digest: Digest = request.digest.parse()?;
     let tag = reference.tag().context("a tag is required to push an image")?;
     let target = request.repository.as_ref().context("the request names no registry")?;
     let repository = &open(target, progress)?.for_push(&target.name);
@@ -74,15 +75,17 @@ pub(crate) async fn push(
     let size_bytes = blobs.iter().map(|blob| blob.size).sum();
     progress.reset(size_bytes);
     let upload = |blob: Blob| async move {
-        let (file, progress, digest) =
-            (machine.images.blob_path(&blob.digest), progress.clone(), blob.digest.clone());
+        let file = machine.images.blob_path(&blob.digest);
+        let progress = progress.clone();
+        let digest = blob.digest.clone();
         repository.push_blob(&blob, &file, move |bytes| progress.set_transferred(&digest, bytes)).await
     };
     let advised = |error| with_hint(repository.host(), error);
     let uploads = stream::iter(blobs).map(upload).buffer_unordered(MAX_PARALLEL_UPLOADS);
     uploads.try_collect::<()>().await.map_err(advised)?;
     repository.push_manifest(tag, &manifest).await.map_err(advised)?;
-    let (reference, digest) = (request.reference.clone(), image.platform_manifest_digest().to_string());
+    let reference = request.reference.clone();
+    let digest = image.platform_manifest_digest().to_string();
     Ok(wire::StoredImage { reference, digest, size_bytes, unpacked_bytes: 0 })
 }
 
@@ -105,7 +108,8 @@ fn client_settings(settings: &v1::RegistrySettings) -> RegistrySettings {
 
 /// Adds the registry host and a hint for the user to a registry error.
 pub(super) fn with_hint(host: &str, error: impl Into<anyhow::Error>) -> anyhow::Error {
-    let (error, login) = (error.into(), format!("clusterctl registry login {host}"));
+    let error = error.into();
+    let login = format!("clusterctl registry login {host}");
     let advice = match error.downcast_ref() {
         Some(RegistryError::Denied(_)) => {
             format!("check the image name, or log in with `{login} --username NAME`")

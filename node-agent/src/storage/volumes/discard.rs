@@ -21,7 +21,8 @@ pub(super) async fn run(VolumeService { machine, node, discarded, .. }: &VolumeS
         remove_forgotten_bases(machine, &previous, &assigned).await;
         previous = assigned.clone();
 
-        let (mut gone, mut missed) = (BTreeSet::new(), false);
+        let mut gone = BTreeSet::new();
+        let mut missed = false;
         // Delete volumes only on an assignment from a leader: the persisted assignment may be stale.
         let orders = assigned.volumes.iter().filter(|_| assigned.generation > 0);
         for (dir, _) in orders.filter(|(_, action)| **action == VolumeAction::Discard) {

@@ -41,7 +41,8 @@ pub(crate) async fn receive(
     let assigned = volumes.node.assignment();
     let members = group.members.iter().map(|member| assigned_replica(&assigned, member, &source));
     let members = members.collect::<Result<Vec<_>, _>>()?;
-    let (mut assignment, watched) = (volumes.node.watch_assignment(), members.clone());
+    let mut assignment = volumes.node.watch_assignment();
+    let watched = members.clone();
     // Stop on reassignment: a partitioned source keeps sending even after a task on this node starts using
     // the replica.
     let reassigned = async move {

@@ -84,7 +84,9 @@ pub(super) async fn run(volumes: &VolumeService) {
         });
         for (group, order) in wanted {
             sending.entry(group).or_insert_with(|| {
-                let (volumes, spec, cancel) = (volumes.clone(), order.clone(), CancellationToken::new());
+                let volumes = volumes.clone();
+                let spec = order.clone();
+                let cancel = CancellationToken::new();
                 let guard = cancel.clone().drop_guard();
                 tasks.spawn(Replicator { volumes, spec, cancel, failures: Arc::default() }.run());
                 (order, guard)
@@ -160,8 +162,8 @@ impl Replicator {
     /// Records a failed volume replication attempt and returns the number of consecutive failures.
     fn record_failure(&self, error: &anyhow::Error) -> u32 {
         let failures = self.failures.fetch_add(1, Ordering::Relaxed).saturating_add(1);
-        let (volume, reason) =
-            (&self.spec.members[0].dir, format!("failed to replicate to {}: {error:#}", self.spec.node));
+        let volume = &self.spec.members[0].dir;
+        let reason = format!("failed to replicate to {}: {error:#}", self.spec.node);
         match failures {
             FAILURES_TO_REPORT => tracing::warn!(%volume, "{reason}"),
             _ => tracing::debug!(%volume, "{reason}"),
@@ -222,7 +224,9 @@ impl Replicator {
     /// Connects to the volume replica's node and sends it volume snapshots for as long as possible. Returns
     /// the delay before the next connection.
     async fn connect(&self) -> Result<Duration> {
-        let (machine, order, this) = (&self.volumes.machine, &self.spec, self.clone());
+        let machine = &self.volumes.machine;
+        let order = &self.spec;
+        let this = self.clone();
         if machine.blocking(move |machine| Ok(this.must_wait(machine))).await? {
             return Ok(VOLUME_POLL_INTERVAL);
         }

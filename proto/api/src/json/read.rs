@@ -32,7 +32,8 @@ struct Reader {
 
 impl Reader {
     fn message(&mut self, node: &Node, of: &MessageDescriptor, path: &str) -> Option<DynamicMessage> {
-        let (entries, known_problems) = (self.entries(node, path)?, self.problems.len());
+        let entries = self.entries(node, path)?;
+        let known_problems = self.problems.len();
         let mut message = DynamicMessage::new(of.clone());
         for (key, value) in entries {
             let path = child(path, key);
@@ -84,8 +85,8 @@ impl Reader {
     }
 
     fn header(&mut self, of: &MessageDescriptor, key: &str, node: &Node, path: &str) {
-        let (written, wanted) =
-            (node.text().unwrap_or_default(), if key == "kind" { of.name() } else { API_VERSION });
+        let written = node.text().unwrap_or_default();
+        let wanted = if key == "kind" { of.name() } else { API_VERSION };
         if !written.eq_ignore_ascii_case(wanted) {
             let note = hints::for_header(of.name());
             self.report(

@@ -26,7 +26,8 @@ fn load_text(text: &str) -> Result<Vec<CheckedWorkload>, String> {
         let separator = if field.is_empty() { "" } else { ": " };
         format!("{}:{}: {field}{separator}{text}", position.line, position.column)
     };
-    let (mut workloads, mut lines) = (Vec::new(), Vec::new());
+    let mut workloads = Vec::new();
+    let mut lines = Vec::new();
     for document in parse(text) {
         match document.map(|document| document.definition) {
             Ok(Definition::Workload(workload)) => workloads.push(check_workload(workload).unwrap()),

@@ -13,7 +13,8 @@ const NDJSON: &str = "application/x-ndjson";
 const BYTES: &str = "application/octet-stream";
 
 pub(super) fn openapi() -> Value {
-    let (mut schemas, mut paths) = (Schemas::new(Spelling::Canonical), json!({}));
+    let mut schemas = Schemas::new(Spelling::Canonical);
+    let mut paths = json!({});
     for route in route::routes(&POOL) {
         paths[path(&route)][route.verb.to_ascii_lowercase()] = operation(&route, &mut schemas);
     }
@@ -140,7 +141,8 @@ fn request_body(route: &Route, schemas: &mut Schemas) -> Option<Value> {
 }
 
 fn response(route: &Route, schemas: &mut Schemas) -> Value {
-    let (input, output) = (route.call.input(), route.call.output());
+    let input = route.call.input();
+    let output = route.call.output();
     let schema = schemas.of_kind(&Kind::Message(output.clone()));
     let line = json!({ "schema": { "anyOf": [schema, { "$ref": "#/components/schemas/Error" }] } });
     match route.output {
@@ -155,7 +157,8 @@ fn response(route: &Route, schemas: &mut Schemas) -> Value {
         }),
         Output::WebSocket => {
             schemas.of_kind(&Kind::Message(input.clone()));
-            let (input, output) = (input.name(), output.name());
+            let input = input.name();
+            let output = output.name();
             json!({ "description": format!("A WebSocket. The client sends `{input}`, and the server `{output}`.") })
         }
     }

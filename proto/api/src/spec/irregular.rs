@@ -196,13 +196,15 @@ impl Message for SecretFile {
         let mode = mode.or_else(|| at.within("mode", |at| at.refuse("must be octal, such as \"0440\"")));
         let owner = owner(&wire.owner)
             .or_else(|| at.within("owner", |at| at.refuse("must be a numeric UID or UID:GID")));
-        let (on_change, (uid, gid)) = (at.read("on_change", wire.on_change).unwrap_or_default(), owner?);
+        let on_change = at.read("on_change", wire.on_change).unwrap_or_default();
+        let (uid, gid) = owner?;
         Some(SecretFile { path: wire.path, source: source?, mode: mode?, uid, gid, on_change })
     }
 
     fn write(self) -> wire::SecretFile {
         let SecretFile { path, source, mode, uid, gid, on_change } = self;
-        let ([secret, config], on_change) = (write_source(&source), on_change.into_field());
+        let [secret, config] = write_source(&source);
+        let on_change = on_change.into_field();
         wire::SecretFile {
             path,
             secret,

@@ -16,8 +16,8 @@ use dray_proto::v1 as wire;
 use std::time::Duration;
 
 fn job() -> JobPolicy {
-    let (active_deadline, ttl_after_finished) =
-        (Some(Duration::from_secs(3600)), Some(Duration::from_secs(60)));
+    let active_deadline = Some(Duration::from_secs(3600));
+    let ttl_after_finished = Some(Duration::from_secs(60));
     JobPolicy { completions: 5, parallelism: 2, active_deadline, ttl_after_finished }
 }
 
@@ -42,8 +42,8 @@ fn security() -> sandbox::SecurityContext {
 }
 
 fn file() -> secret::SecretFile {
-    let (source, on_change) =
-        (secret::SecretRef::new(secret::SecretKind::Config, "site"), secret::OnChange::Update);
+    let source = secret::SecretRef::new(secret::SecretKind::Config, "site");
+    let on_change = secret::OnChange::Update;
     secret::SecretFile { path: "/etc/site".into(), source, mode: 0o440, uid: 1, gid: 2, on_change }
 }
 

@@ -11,7 +11,8 @@ use std::time::Duration;
 const YEAR: Duration = Duration::from_secs(31_557_600);
 
 pub(super) fn check_kind(found: &mut Violations<'_>, spec: &WorkloadSpec) {
-    let (is_job, is_cron) = (spec.kind.is_job(), spec.kind == WorkloadKind::Cron);
+    let is_job = spec.kind.is_job();
+    let is_cron = spec.kind == WorkloadKind::Cron;
     found.check(spec.job.is_none() || is_job, "job", "is only allowed for `type: job` and `type: cron`");
     found.check(spec.cron.is_none() || is_cron, "cron", "is only allowed for `type: cron`");
     let problem = "is required for `type: cron`: for example, `cron: { schedule: \"30 3 * * *\" }`";

@@ -9,7 +9,8 @@ use crate::spec::{Container, Template, VolumeMount};
 const CONTAINER_NAME_MAX: usize = 40;
 
 pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) {
-    let (all, field) = (&template.containers, "spec.template.containers");
+    let all = &template.containers;
+    let field = "spec.template.containers";
     found.check(
         all.len() <= CONTAINERS_MAX,
         field,
@@ -61,7 +62,8 @@ fn check_rseq(found: &mut Violations<'_>, template: &Template, container: &Conta
 /// Validates a container's `dependsOn` list against the start order: sidecars start in manifest order, and
 /// the main container starts last.
 fn check_dependencies(found: &mut Violations<'_>, template: &Template, index: usize) {
-    let (container, main) = (&template.containers[index], &template.container().name);
+    let container = &template.containers[index];
+    let main = &template.container().name;
     for (i, name) in container.depends_on.iter().enumerate() {
         let position = template.containers.iter().position(|other| other.name == *name && !other.is_init);
         let problem = match position {

@@ -32,7 +32,8 @@ fn abort_one(state: &mut State, mut migration: Migration, result: MigrationResul
         return;
     }
     state.count_migration(&migration, result);
-    let (id, task) = (migration.id, migration.task.clone());
+    let id = migration.id;
+    let task = migration.task.clone();
     let reason = failure.lines().next().unwrap_or_default();
     let stays = format!("{task} stays on {}: {reason}", migration.source);
     state.warn(&task, "MigrationAborted", format!("{id} was aborted: {reason}"));

@@ -132,7 +132,8 @@ impl<'a> Adoption<'a> {
 
     /// Returns the record of a node that is ahead, and claims its overlay IP.
     fn reported_node(&mut self, name: &NodeName, report: &HeldNode) -> Option<Node> {
-        let (settings, now_ms) = (report.assignment.node.clone()?, self.new.clock_ms);
+        let settings = report.assignment.node.clone()?;
+        let now_ms = self.new.clock_ms;
         let known = self.old.node(name).filter(|known| known.overlay_ip == settings.overlay_ip);
         if known.is_none() {
             let is_taken = self.new.nodes.values().any(|other| other.overlay_ip == settings.overlay_ip);

@@ -89,7 +89,8 @@ fn check_original_task(
     if now.is_some_and(|now| subject.spec.template.can_update_in_place(now)) {
         return Ok(());
     }
-    let (now, then) = (now.map(|now| &now.container().image), &subject.spec.template.container().image);
+    let now = now.map(|now| &now.container().image);
+    let then = &subject.spec.template.container().image;
     let called = image::name(then);
     Err(no_place(match now {
         Some(now) if now != then && image::name(now) == called => {

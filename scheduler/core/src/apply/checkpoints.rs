@@ -37,7 +37,8 @@ pub(super) fn create(state: &mut State, request: &CheckpointRequest) -> OpResult
     let task = state.require_task(&request.task)?;
     let unknown = || Refusal::UnknownTask { task: request.task.clone() };
     let subject = subject(state, task, request.base.as_ref()).ok_or_else(unknown)?;
-    let (now_ms, params) = (state.clock_ms(), begin.params);
+    let now_ms = state.clock_ms();
+    let params = begin.params;
     let freeze_timeout_ms = params.freeze_timeout_ms(params.on_timeout == OnTimeout::Force);
     let message = format!("{} on {}", task.id, begin.node);
     let checkpoint = Checkpoint {
@@ -130,8 +131,10 @@ pub(super) fn apply_report(state: &mut State, node: &NodeName, report: &Checkpoi
 /// Marks a checkpoint `Ready`. Without `leave_running`, the same Raft log entry stops the task, so it never
 /// runs past the checkpointed state.
 fn complete(state: &mut State, checkpoint: Checkpoint, file: &CheckpointFile, stats: CheckpointStats) {
-    let (name, task) = (checkpoint.name.clone(), checkpoint.subject.task.clone());
-    let (node, leave_running) = (checkpoint.node.clone(), checkpoint.leave_running);
+    let name = checkpoint.name.clone();
+    let task = checkpoint.subject.task.clone();
+    let node = checkpoint.node.clone();
+    let leave_running = checkpoint.leave_running;
     state.put_checkpoint(Checkpoint {
         phase: CheckpointPhase::Ready,
         file: Some(file.clone()),
@@ -164,7 +167,8 @@ fn remove_holder(state: &mut State, mut checkpoint: Checkpoint, node: &NodeName)
     if !checkpoint.holders.remove(node) {
         return;
     }
-    let (name, nobody) = (checkpoint.name.clone(), checkpoint.holders.is_empty());
+    let name = checkpoint.name.clone();
+    let nobody = checkpoint.holders.is_empty();
     state.put_checkpoint(checkpoint);
     if nobody {
         state.warn(&name, "FileLost", format!("the last copy of the checkpoint file, on {node}, is gone"));
@@ -220,7 +224,8 @@ pub(super) fn forget_holder(state: &mut State, node: &Node) {
 
 /// The only place where a checkpoint becomes `Failed`. Also prunes the workload's oldest failed checkpoints.
 fn fail(state: &mut State, checkpoint: Checkpoint, failure: &str) {
-    let (name, workload) = (checkpoint.name.clone(), checkpoint.subject.task.workload.clone());
+    let name = checkpoint.name.clone();
+    let workload = checkpoint.subject.task.workload.clone();
     let reason = failure.lines().next().unwrap_or_default();
     let message = format!("{}: {reason}", checkpoint.subject.task);
     let failure = Some(failure.to_owned());

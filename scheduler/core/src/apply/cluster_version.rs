@@ -25,7 +25,8 @@ pub(super) fn choose_witnesses(state: &mut State, members: &BTreeSet<NodeName>) 
     if members.is_empty() || !known || state.witnesses().is_full() {
         return Err(stale("the proposed witness set is valid".into()));
     }
-    let (entry, members) = (state.applied(), members.clone());
+    let entry = state.applied();
+    let members = members.clone();
     state.edit_witnesses(|witness_sets| witness_sets.choose(entry, members));
     Ok(Reply::Done)
 }
@@ -42,7 +43,8 @@ pub(super) fn prune_witness_sets(state: &mut State, since: u64) -> OpResult {
 /// This is safe because no node can know of another witness set.
 pub(super) fn init_witnesses(state: &mut State, node: &NodeName) {
     if state.witnesses().current().next().is_none() {
-        let (entry, members) = (state.applied(), BTreeSet::from([node.clone()]));
+        let entry = state.applied();
+        let members = BTreeSet::from([node.clone()]);
         state.edit_witnesses(|witness_sets| {
             *witness_sets = WitnessSets::default();
             witness_sets.choose(entry, members);

@@ -98,7 +98,8 @@ fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
     }
 
     let Some(group) = VolumeGroup::of_slot(state, slot) else { return };
-    let (volumes, lost) = (group.to_vec(), group.first().node.clone());
+    let volumes = group.to_vec();
+    let lost = group.first().node.clone();
     let Some(complete) = group.complete_replica().cloned() else {
         return detach_with_warning(state, volumes);
     };
@@ -129,7 +130,10 @@ fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
 /// primary, and it has no replicas.
 fn promoted(volume: &Volume, complete: &VolumeReplica) -> Option<Volume> {
     let VolumeReplica { node, dir, .. } = counterpart(volume, complete)?.clone();
-    let (replica, retired_replica, replication_error, destination) = (None, None, None, None);
+    let replica = None;
+    let retired_replica = None;
+    let replication_error = None;
+    let destination = None;
     Some(Volume {
         node,
         dir,
@@ -155,7 +159,9 @@ pub(super) fn promote(state: &mut State, id: &VolumeId) -> OpResult {
         let Some(VolumeReplica { node, dir, .. }) = volume.replica.take() else { continue };
         state.info(&volume.id, "Migrated", format!("from {} to {node}", volume.node));
         let mut volume = if is_replicated { demote(state, volume, true) } else { abandon(state, volume) };
-        (volume.node, volume.dir, volume.destination) = (node, dir, None);
+        volume.node = node;
+        volume.dir = dir;
+        volume.destination = None;
         state.put_volume(volume);
     }
     Ok(Reply::Done)
@@ -186,7 +192,8 @@ fn forget_copy(volume: &mut Volume, node: &NodeName) {
 
 /// Turns a volume's up-to-date primary copy into its only replica. The caller sets the new primary.
 fn demote(state: &mut State, volume: Volume, in_sync: bool) -> Volume {
-    let (node, dir) = (volume.node.clone(), volume.dir.clone());
+    let node = volume.node.clone();
+    let dir = volume.dir.clone();
     let replica = Some(VolumeReplica { node, dir, at_ms: Some(state.clock_ms()), in_sync });
     Volume { replica, ..release_replicas(state, volume) }
 }

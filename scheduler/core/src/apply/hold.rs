@@ -55,7 +55,8 @@ pub(super) fn start(state: &mut State, node: &NodeName, seen: LogPosition) -> Op
 
 /// Returns the command that records a node's report to a cluster on hold, if the report is new and acceptable.
 pub fn plan_record_held_node(state: &State, node: &NodeName, report: HeldNode) -> Option<Op> {
-    let (hold, position) = (state.identity().hold()?, report.assignment.position);
+    let hold = state.identity().hold()?;
+    let position = report.assignment.position;
     let is_new = hold.reports.get(node).is_none_or(|known| known.assignment.position != position);
     let mounted: usize = report.assignment.owned_and_incoming().map(|task| task.volumes.len()).sum();
     let is_acceptable = position.is_none_or(|seen| Some(seen.cluster) == state.identity().cluster())

@@ -37,7 +37,8 @@ pub(super) fn put_run(state: &mut State, mut workload: Workload) {
 /// Starts the cron run scheduled for `due_ms`.
 pub(super) fn start_run(state: &mut State, name: &WorkloadName, due_ms: u64) -> OpResult {
     let old = due(state, name, due_ms)?;
-    let (revision, etag) = (old.revision + 1, state.applied().to_string());
+    let revision = old.revision + 1;
+    let etag = state.applied().to_string();
     put_run(state, Workload { revision, etag, scheduled_ms: due_ms, ..old });
     state.info(name, "RunStarted", format!("revision: {revision}"));
     Ok(Reply::Done)

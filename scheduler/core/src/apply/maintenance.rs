@@ -83,7 +83,9 @@ fn resume(state: &mut State, open: Maintenance) -> Result<Maintenance, Refusal> 
     if open.phase == MaintenancePhase::Running {
         return Ok(open);
     }
-    let (has_failed, step, attempt) = (open.phase == MaintenancePhase::Failed, open.step, open.attempt);
+    let has_failed = open.phase == MaintenancePhase::Failed;
+    let step = open.step;
+    let attempt = open.attempt;
     let is_drained = |node: &NodeName| state.node(node).is_none_or(|node| node.draining);
     // Somebody has uncordoned the node, so it may have tasks again.
     let starts_over = open.current().is_some_and(|node| !is_drained(node))
@@ -151,7 +153,8 @@ fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, R
 }
 
 fn begin(state: &State, maintenance: Maintenance, step: MaintenanceStep) -> Maintenance {
-    let (since_ms, attempt) = (state.clock_ms(), state.applied());
+    let since_ms = state.clock_ms();
+    let attempt = state.applied();
     Maintenance { step, since_ms, attempt, message: String::new(), message_ms: since_ms, ..maintenance }
 }
 

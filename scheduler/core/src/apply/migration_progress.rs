@@ -125,7 +125,8 @@ fn commit(state: &mut State, mut migration: Migration) {
         return;
     }
     let epoch = migration.epoch.next();
-    let (id, target) = (migration.id, migration.target.clone());
+    let id = migration.id;
+    let target = migration.target.clone();
     cancel_target_work(state, &task.id);
     let policy = state.workload(&task.id.workload).map_or(NodeLossPolicy::Wait, |w| w.spec.node_loss());
     super::failover::follow_task(state, &migration);

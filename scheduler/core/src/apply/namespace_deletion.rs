@@ -14,7 +14,8 @@ use dray_model::{CheckpointPhase, namespace};
 
 /// Starts deleting a namespace, unless that would delete data.
 pub(super) fn delete(state: &mut State, object: StoredObject) -> OpResult {
-    let (name, key) = (object.definition.name.clone(), object.definition.key());
+    let name = object.definition.name.clone();
+    let key = object.definition.key();
     if name == namespace::DEFAULT {
         return Err(Refusal::invalid("name", "the default namespace can't be deleted"));
     }

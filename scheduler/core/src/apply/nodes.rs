@@ -139,7 +139,8 @@ fn record_reboot(state: &mut State, node: &Node) {
 }
 
 fn join(state: &mut State, name: &NodeName, info: &NodeInfo) -> Result<(), Refusal> {
-    let (cidr, now_ms) = (state.cidr(), state.clock_ms());
+    let cidr = state.cidr();
+    let now_ms = state.clock_ms();
     let no_address = || Refusal::NoAddress { cidr: cidr.to_string() };
     let overlay_ip = state.addresses_mut().allocate_for(name.as_str()).ok_or_else(no_address)?;
     state.put_node(Node::new(name.clone(), info.clone(), overlay_ip, now_ms));

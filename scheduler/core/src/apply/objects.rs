@@ -19,7 +19,8 @@ pub(super) fn put(state: &mut State, definition: &ObjectDefinition) -> OpResult 
     if let Some(pool) = definition.spec.as_ip_pool() {
         floating_ips::check_pool(state, &definition.name, pool)?;
     }
-    let (key, definition) = (definition.key(), definition.clone());
+    let key = definition.key();
+    let definition = definition.clone();
     let (change, object) = match state.objects().get(&key) {
         None => (WorkloadChange::Created, StoredObject::new(definition, state.clock_ms())),
         Some(old) if old.definition == definition => {

@@ -34,7 +34,8 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
     let Some(task) = state.task(&report.task).filter(|task| is_acceptable(task, node, report)) else {
         return;
     };
-    let (old, new) = (&task.observed, observed(task, report));
+    let old = &task.observed;
+    let new = observed(task, report);
     if *old == new {
         return;
     }

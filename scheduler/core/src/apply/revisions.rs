@@ -16,7 +16,8 @@ pub(super) fn put_revision(state: &mut State, old: &Workload, new: Workload, ori
     if new.revisions.is_empty() {
         add_to_history(&mut new, old.revision, revision_of(old, RevisionOrigin::Apply, old.created_ms));
     }
-    let (name, revision) = (new.name.clone(), new.revision);
+    let name = new.name.clone();
+    let revision = new.revision;
     let record = revision_of(&new, origin, state.clock_ms());
     add_to_history(&mut new, revision, record);
     state.put_workload(new);

@@ -29,7 +29,8 @@ impl SecretChange<'_> {
     /// whose `onChange` policy equals `which` are changed.
     fn repinned(&self, template: &Template, which: OnChange) -> Template {
         template.with_pins(|source, on_change| {
-            let (old, new) = (source.fingerprint(self.old), source.fingerprint(self.new));
+            let old = source.fingerprint(self.old);
+            let new = source.fingerprint(self.new);
             new.filter(|_| source.id == *self.id && on_change == which && old != new).or(source.pin)
         })
     }
@@ -38,7 +39,8 @@ impl SecretChange<'_> {
 pub(super) fn put(state: &mut State, request: &SecretWrite) -> OpResult {
     let SecretWrite { id, values: given, mode, deferred, project } = request;
     let known = state.secret(id).map(|secret| secret.values.clone());
-    let (exists, old) = (known.is_some(), known.unwrap_or_default());
+    let exists = known.is_some();
+    let old = known.unwrap_or_default();
     let mut new = match mode {
         PutMode::Create if exists => return Err(Refusal::SecretExists { id: id.clone() }),
         PutMode::Merge if !exists => return Err(Refusal::UnknownSecret { id: id.clone() }),
@@ -152,7 +154,8 @@ fn revise(state: &mut State, old: &Workload, template: Template) -> Option<Strin
     if old.spec.kind.is_job() {
         return Some(format!("workload/{name} will use the new values in its next run"));
     }
-    let (revision, etag) = (old.revision + 1, state.applied().to_string());
+    let revision = old.revision + 1;
+    let etag = state.applied().to_string();
     state.keep_template(name, revision, template.into());
     put_revision(state, old, Workload { revision, etag, ..old.clone() }, RevisionOrigin::Apply);
     state.info(name, "Updated", format!("revision: {revision}, because a secret or config changed"));

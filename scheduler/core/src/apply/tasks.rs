@@ -80,7 +80,8 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
 
     let restore = start.checkpoint().map(|checkpoint| checkpoint.name.clone());
     let instead = if let StartSource::ImageFallback { why } = start { Some(why) } else { None };
-    let (revision, policy) = (workload.revision, workload.spec.node_loss());
+    let revision = workload.revision;
+    let policy = workload.spec.node_loss();
     let lease_ms = workload.spec.lease_ms();
     let template = workload.spec.template.clone();
     let devices = state.choose_devices(&task, template.device_count(), node);

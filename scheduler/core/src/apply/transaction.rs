@@ -82,7 +82,8 @@ mod tests {
             Command::new(0, Op::Transaction { steps })
         };
         let mut state = cluster(2);
-        let (before, index) = (state.clone(), state.applied());
+        let before = state.clone();
+        let index = state.applied();
         let refused = crate::apply(&mut state, index, &cordon(&[8, 1, 9]));
         let refusals = [(0, 8), (2, 9)].map(|(at, number)| (at, Refusal::UnknownNode { node: node(number) }));
         assert_eq!(refused.result, Err(Refusal::Transaction { refusals: refusals.into() }));

@@ -95,7 +95,8 @@ fn enroll(state: &mut State, token: &JoinToken, node: &NodeName, key: &str) -> R
     if is_taken && token.node.is_none() {
         return Err(TrustError::NameKnown { node: node.clone() });
     }
-    let (labels, idle_since_ms) = (token.labels.clone(), Some(state.clock_ms()));
+    let labels = token.labels.clone();
+    let idle_since_ms = Some(state.clock_ms());
     let new = Enrollment { key: key.into(), labels, machine: None, claims: None, idle_since_ms };
     if let Some(old) = state.trust_mut().nodes.insert(node.clone(), new).filter(|old| old.key != key) {
         revoke_key(state, node, old.key);
@@ -179,7 +180,8 @@ fn require<'s>(state: &'s State, node: &NodeName) -> Result<&'s Enrollment, Refu
 }
 
 fn start_rotation(state: &mut State, key: &SealedValue) {
-    let (number, since_ms) = (state.trust().key_number(), state.clock_ms());
+    let number = state.trust().key_number();
+    let since_ms = state.clock_ms();
     if state.trust().rotation.is_none() && key.key_number == number {
         // A thief of the old key may have created some.
         state.trust_mut().tokens.clear();
@@ -191,7 +193,8 @@ fn start_rotation(state: &mut State, key: &SealedValue) {
 fn finish_rotation(state: &mut State, number: u32) {
     if number > state.trust().key_number() {
         let trust = state.trust_mut();
-        (trust.rotations, trust.rotation) = (number - 1, None);
+        trust.rotations = number - 1;
+        trust.rotation = None;
         state.info(
             &"cluster".to_owned(),
             "KeyRotated",

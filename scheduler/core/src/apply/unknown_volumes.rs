@@ -55,7 +55,8 @@ pub(super) fn record(
              `clusterctl volume attach {id:#} {first:#}`"
         );
         state.warn(&id, "Found", message);
-        let (node, created_ms) = (node.clone(), state.clock_ms());
+        let node = node.clone();
+        let created_ms = state.clock_ms();
         state.put_volume(Volume { used: true, ..Volume::new(id, node, dir, size_bytes, created_ms) });
     }
     Ok(Reply::Done)
@@ -94,7 +95,8 @@ mod tests {
 
     #[test]
     fn unknown_volumes_are_recorded_once_as_detached() {
-        let (mut state, node) = (cluster(1), "node-1".parse::<NodeName>().unwrap());
+        let mut state = cluster(1);
+        let node = "node-1".parse::<NodeName>().unwrap();
         let dir = |text: &str| text.parse::<VolumeDir>().unwrap();
         let id = "db-0/data".parse().unwrap();
         let volumes = vec![crate::command::ImportedVolume { id, dir: dir("db-0.data.1@1"), size_bytes: 1 }];
@@ -123,7 +125,8 @@ mod tests {
 
     #[test]
     fn unknown_volumes_are_limited_per_node() {
-        let (mut state, node) = (cluster(1), "node-1".parse::<NodeName>().unwrap());
+        let mut state = cluster(1);
+        let node = "node-1".parse::<NodeName>().unwrap();
         for round in 0..3 {
             let volumes =
                 (0..600).map(|n| (format!("a-{n}.data.{round}@1").parse().unwrap(), HOSTILE)).collect();

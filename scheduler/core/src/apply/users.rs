@@ -8,12 +8,14 @@ use dray_model::object::user::{Role, TOKENS_MAX, Token};
 use dray_model::object::{ObjectDefinition, ObjectSpec, StatusEntry, StoredObject, key};
 
 pub(super) fn create_token(state: &mut State, new: &NewToken) -> OpResult {
-    let (mut user, now_ms) = (require(state, &new.user)?, state.clock_ms());
+    let mut user = require(state, &new.user)?;
+    let now_ms = state.clock_ms();
     forget_expired(&mut user, now_ms);
     if user.status.len() >= TOKENS_MAX {
         return Err(Refusal::invalid("name", format!("the user has {TOKENS_MAX} tokens; delete one first")));
     }
-    let (hash, description) = (new.hash.clone(), new.description.clone());
+    let hash = new.hash.clone();
+    let description = new.description.clone();
     let token = Token {
         hash,
         description,
@@ -158,7 +160,9 @@ mod tests {
     fn only_unexpired_tokens_count_against_the_limit() {
         let mut state = cluster(1);
         let mut create = |id: usize, lifetime_ms| {
-            let (user, hash, description) = ("admin".into(), String::new(), String::new());
+            let user = "admin".into();
+            let hash = String::new();
+            let description = String::new();
             run(
                 &mut state,
                 Op::CreateToken(NewToken {

@@ -56,8 +56,11 @@ pub(super) fn check(state: &State, workload: &Workload, template: &Template) -> 
             )
         } else if *on_node > free {
             // Round down to whole MiB for readability.
-            let (more, free) = (MemoryBytes(more), MemoryBytes(free >> 20 << 20));
-            let (id, node, task) = (&volume.id, &volume.node, &volume.id.task);
+            let more = MemoryBytes(more);
+            let free = MemoryBytes(free >> 20 << 20);
+            let id = &volume.id;
+            let node = &volume.node;
+            let task = &volume.id.task;
             format!(
                 "volume {id} needs {more} more, but {node} has only {free} free; try `clusterctl migrate {task:#}` to move it to a node with more space"
             )

@@ -117,8 +117,8 @@ pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[Repli
             ReplicationOutcome::Stored { at_ms, idle_generation } if copy.node == *node => {
                 let in_sync = *idle_generation == Some(volume.generation);
                 if in_sync || (copy.at_ms < Some(*at_ms) && !copy.in_sync) {
-                    let (volume, copy) =
-                        (volume.clone(), VolumeReplica { at_ms: Some(*at_ms), in_sync, ..copy.clone() });
+                    let volume = volume.clone();
+                    let copy = VolumeReplica { at_ms: Some(*at_ms), in_sync, ..copy.clone() };
                     store(state, volume, copy);
                 }
             }

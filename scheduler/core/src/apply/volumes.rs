@@ -106,7 +106,8 @@ pub(super) fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
     for snapshot in rescued.into_values() {
         let number = free_number(state, &snapshot[0].id.task);
         for volume in snapshot {
-            let (id, node) = (volume.id.detached(number), &volume.node);
+            let id = volume.id.detached(number);
+            let node = &volume.node;
             state.info(
                 &id,
                 "ReplicaKept",

@@ -110,7 +110,8 @@ pub(super) fn scale(state: &mut State, name: &WorkloadName, replicas: u32) -> Op
 /// replace all tasks.
 pub(super) fn restart(state: &mut State, name: &WorkloadName) -> OpResult {
     let old = editable(state, name)?;
-    let (revision, etag) = (old.revision + 1, state.applied().to_string());
+    let revision = old.revision + 1;
+    let etag = state.applied().to_string();
     put_next(state, &old, Workload { revision, etag, ..old.clone() }, RevisionOrigin::Restart);
     state.info(name, "Restarting", format!("revision: {revision}"));
     Ok(updated(Vec::new()))

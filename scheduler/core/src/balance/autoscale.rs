@@ -32,7 +32,8 @@ pub(super) struct Autoscaler {
 
 impl Autoscaler {
     pub(super) fn plan(&mut self, state: &State, loads: &ClusterLoad, now_ms: u64) -> Vec<Op> {
-        let (was_low, mut ops) = (std::mem::take(&mut self.scale_downs), Vec::new());
+        let was_low = std::mem::take(&mut self.scale_downs);
+        let mut ops = Vec::new();
         for workload in state.workloads().values().filter(|w| w.spec.replicas > 0 && !w.deleting) {
             let Some(policy) = &workload.spec.autoscaling else { continue };
             let usage = warm_usage(state, loads, workload, now_ms);
@@ -54,7 +55,8 @@ impl Autoscaler {
             }
             if replicas != present {
                 let total = cores(usage.iter().map(|millis| *millis as f32).sum::<f32>() / 1000.0);
-                let (count, target) = (usage.len(), policy.target_cpu);
+                let count = usage.len();
+                let target = policy.target_cpu;
                 let bound = if replicas == policy.max_replicas {
                     " (maxReplicas)"
                 } else if replicas == policy.min_replicas {
@@ -66,7 +68,8 @@ impl Autoscaler {
                 let reason = format!(
                     "from {present} to {replicas} replicas{bound}: {count} {tasks} {total} (target: {target} per task)"
                 );
-                let (name, etag) = (workload.name.clone(), workload.etag.clone());
+                let name = workload.name.clone();
+                let etag = workload.etag.clone();
                 ops.push(Op::Autoscale { name, etag, replicas, reason });
             }
         }

@@ -23,7 +23,8 @@ const PREEMPTION_DELAY_MS: u64 = 20_000;
 pub(super) const PREEMPTION_DELAY_MAX_MS: u64 = 60_000;
 
 pub(super) fn free_capacity(planner: &mut Planner<'_>) {
-    let (state, stuck) = (planner.state, unschedulable_tasks(planner));
+    let state = planner.state;
+    let stuck = unschedulable_tasks(planner);
     let mut stuck = planner.rotated(stuck, 4);
     stuck.truncate(PENDING_TASKS_MAX);
     stuck.sort_by_key(|(task, _)| Reverse(state.priority_of(task)));
@@ -63,7 +64,8 @@ fn migrate_or_preempt<'a>(
 ) {
     let Some(preempting) = with_preemption(planner, pending, constraints, nodes) else { return };
     let mut migrating = planner.clone();
-    (migrating.is_last_resort, migrating.search_budget) = (true, SEARCH_BUDGET / 2);
+    migrating.is_last_resort = true;
+    migrating.search_budget = SEARCH_BUDGET / 2;
     if !fit_by_migration(&mut migrating, pending, constraints, nodes) {
         *planner = preempting;
         return;
@@ -79,7 +81,8 @@ fn migrate_or_preempt<'a>(
 /// Returns the pending tasks that fit on no node, even after planned departures. Of tasks with identical
 /// requirements, only the first is included.
 fn unschedulable_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constraints)> {
-    let (state, snapshot) = (planner.state, &mut planner.snapshot);
+    let state = planner.state;
+    let snapshot = &mut planner.snapshot;
     snapshot.remove_stopping();
     let mut stuck = Vec::new();
     for workload in by_priority(state) {
@@ -154,7 +157,8 @@ fn with_preemption<'a>(
     constraints: &Constraints,
     nodes: &[&'a Node],
 ) -> Option<Planner<'a>> {
-    let (state, own) = (planner.state, planner.state.priority_of(pending));
+    let state = planner.state;
+    let own = planner.state.priority_of(pending);
     if state.workloads().values().all(|workload| workload.spec.priority >= own) {
         return None;
     }
@@ -168,7 +172,8 @@ fn with_preemption<'a>(
             && !comes_back
     };
     let attempt = |node: &'a Node, ceiling: i32| {
-        let (mut trial, mut victims) = (planner.clone(), Vec::new());
+        let mut trial = planner.clone();
+        let mut victims = Vec::new();
         let fits = vacate(&mut trial, constraints, node, |trial, task| {
             let stops =
                 is_preemptible(task) && state.priority_of(task) <= ceiling && trial.budgets.take(task);

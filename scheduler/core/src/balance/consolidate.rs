@@ -84,7 +84,8 @@ fn empty_one(planner: &mut Planner<'_>) -> bool {
 /// Returns the tasks that keep a node in use, largest first. `None` if one of them can't migrate or a task is
 /// migrating to the node.
 fn all_migratable<'a>(planner: &mut Planner<'a>, node: &Node) -> Option<Vec<&'a Task>> {
-    let (state, loads) = (planner.state, planner.snapshot.loads());
+    let state = planner.state;
+    let loads = planner.snapshot.loads();
     let is_target = planner.plan.migrations.iter().any(|planned| planned.target == node.name)
         || state.migrations().values().any(|m| m.is_undecided() && m.target == node.name);
     let is_live = |task: &&Task| !has_stopped(task) && !state.is_daemon_task(task);

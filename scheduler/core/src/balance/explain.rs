@@ -54,7 +54,8 @@ pub fn explain_task(state: &State, loads: &ClusterLoad, task: &Task, now_ms: u64
         Some(node) if !node.is_responsive() => all.push(("Unknown", reason(state, task))),
         Some(node) => {
             if let Some(TaskLoad { demand, .. }) = loads.task(&task.id) {
-                let (cpu, memory) = (cores(demand.cpu[0]), mebibytes(demand.memory_bytes).0 >> 20);
+                let cpu = cores(demand.cpu[0]);
+                let memory = mebibytes(demand.memory_bytes).0 >> 20;
                 all.push(("Usage", format!("{cpu}, {memory} MiB of memory")));
             }
             all.push(("Node", format!("{}: {}", node.name, describe(&planner, loads.nodes.get(&node.name)))));
@@ -101,7 +102,8 @@ pub fn explain_node(state: &State, loads: &ClusterLoad, node: &Node, now_ms: u64
 
 /// Returns the event that put a task on its node, and any later preemptions and the latest aborted migration.
 fn placement_history<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = Explanation> + use<'a> {
-    let (object, mut found) = (format!("task/{}", task.id), Vec::new());
+    let object = format!("task/{}", task.id);
+    let mut found = Vec::new();
     let events = state.events().iter().rev();
     for event in events.filter(|event| event.object == object && event.at_ms >= task.created_ms) {
         match event.reason.as_str() {
@@ -123,9 +125,11 @@ fn placement_history<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = 
 
 fn describe(planner: &Planner<'_>, load: Option<&NodeLoad>) -> String {
     let Some(load) = load else { return "no recent metrics".into() };
-    let (cpu, memory) = (percent(load.cpu_share()), percent(load.memory_share()));
+    let cpu = percent(load.cpu_share());
+    let memory = percent(load.memory_share());
     let usual = percent(load.demand.mean_cores() / load.cores);
-    let (cost, least) = (cores(load.cost()), cores(planner.min_price(load.cores)));
+    let cost = cores(load.cost());
+    let least = cores(planner.min_price(load.cores));
     format!(
         "CPU demand {cpu} (average {usual}), memory {memory}; contention cost {cost}, minimum migration cost {least}"
     )

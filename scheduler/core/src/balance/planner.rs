@@ -85,7 +85,8 @@ impl<'a> Planner<'a> {
         now_ms: u64,
         trigger: RebalanceTrigger,
     ) -> Planner<'a> {
-        let (mut migrations_by_node, mut in_progress) = (BTreeMap::new(), 0);
+        let mut migrations_by_node = BTreeMap::new();
+        let mut in_progress = 0;
         let is_active = |m: &&dray_model::Migration| {
             m.is_undecided()
                 || (!m.phase.is_final() && state.is_ready(&m.target) && state.is_ready(&m.source))
@@ -217,7 +218,8 @@ impl<'a> Planner<'a> {
 
     fn check_settled(&self, task: &Task) -> Result<(), String> {
         let is_current = |w: &dray_model::Workload| w.rollout.is_none() && w.revision == task.revision;
-        let (record, now_ms) = (task.migration_history, self.now_ms);
+        let record = task.migration_history;
+        let now_ms = self.now_ms;
         let backoff_min = record.backoff_ms(now_ms).div_ceil(60_000);
         if self.touched.contains(&task.id) {
             Err("this plan already migrates or preempts it".into())
@@ -263,7 +265,8 @@ impl<'a> Planner<'a> {
     /// Returns the estimated cost of migrating a task, in the same unit as a node's contention cost
     /// ([`NodeLoad::cost`](crate::load::NodeLoad::cost)).
     pub(super) fn price(&self, task: &Task, source_cores: f32) -> f32 {
-        let (demand, frozen_s) = (self.snapshot.demand(task), expected_freeze_ms(task) as f32 / 1000.0);
+        let demand = self.snapshot.demand(task);
+        let frozen_s = expected_freeze_ms(task) as f32 / 1000.0;
         let effort = FIXED_PRICE
             + PRICE_PER_FROZEN_S * frozen_s
             + PRICE_PER_GIB * demand.memory_bytes / (1 << 30) as f32;

@@ -169,7 +169,8 @@ fn admits(
     (source, load): (&Node, &NodeLoad),
     target: &Node,
 ) -> bool {
-    let (snapshot, constraints) = (&planner.snapshot, &one.constraints);
+    let snapshot = &planner.snapshot;
+    let constraints = &one.constraints;
     // Relieving CPU must not cause a memory shortage: relieving that could break a rule, and the balancer
     // would cycle.
     let causes_shortage =
@@ -188,11 +189,13 @@ fn reason(
     task: &Demand,
     (target, target_load): (&Node, &NodeLoad),
 ) -> String {
-    let (source, target) = (&source.name, &target.name);
+    let source = &source.name;
+    let target = &target.name;
     let without_memory = NodeLoad { memory_bytes: f32::INFINITY, ..*load };
     if without_memory.cost() < load.cost() / 2.0 {
-        let (here, there, used) =
-            (percent(load.memory_share()), percent(target_load.memory_share()), mebibytes(task.memory_bytes));
+        let here = percent(load.memory_share());
+        let there = percent(target_load.memory_share());
+        let used = mebibytes(task.memory_bytes);
         return format!("memory: {source} is projected at {here}, {target} at {there}, the task at {used}");
     }
     // Find the most recent sample with the highest CPU demand.
@@ -216,11 +219,13 @@ pub(super) fn explain_no_relief(
     constraints: &Constraints,
     source: &Node,
 ) -> String {
-    let (name, demand) = (&source.name, &constraints.demand);
+    let name = &source.name;
+    let demand = &constraints.demand;
     let Some(load) = planner.snapshot.load(name).copied() else {
         return format!("{name} has reported no recent metrics");
     };
-    let (relief, price) = (load.cost() - load.without(demand).cost(), planner.price(task, load.cores));
+    let relief = load.cost() - load.without(demand).cost();
+    let price = planner.price(task, load.cores);
     if load.cost() <= planner.min_price(load.cores) {
         let when = if planner.snapshot.loads().nodes.get(name) == Some(&load) {
             ""
@@ -247,7 +252,8 @@ pub(super) fn explain_no_relief(
     let Some((best, (added, best_load))) = known.min_by(|one, other| one.1.0.total_cmp(&other.1.0)) else {
         return format!("no other node with recent metrics can run it: {}", ranking.tally());
     };
-    let (fit, target) = (|node| constraints.fit(&planner.snapshot, node).above_load(), &best.name);
+    let fit = |node| constraints.fit(&planner.snapshot, node).above_load();
+    let target = &best.name;
     let price = price + planner.volume_price(constraints, target, load.cores);
     if !accepts_load(&best_load, &load) {
         format!("the best target node, {target}, is also saturated")

@@ -36,7 +36,8 @@ impl Balancer {
         if now_ms < self.elected_ms.saturating_add(ELECTION_PAUSE_MS) {
             return Vec::new();
         }
-        let (mode, mut ops) = (state.balancer().mode, self.autoscaler.plan(state, loads, now_ms));
+        let mode = state.balancer().mode;
+        let mut ops = self.autoscaler.plan(state, loads, now_ms);
         if mode == BalancerMode::Off && state.waiting().next().is_none() {
             return ops;
         }

@@ -175,7 +175,8 @@ fn better_node<'a>(
     ranking: &Ranking<'a>,
     here: SoftRuleScore,
 ) -> Option<(&'a Node, SoftRuleScore)> {
-    let (snapshot, constraints) = (&planner.snapshot, &ranking.constraints);
+    let snapshot = &planner.snapshot;
+    let constraints = &ranking.constraints;
     let consolidates = planner.state.balancer().mode == BalancerMode::Consolidate;
     let is_better = |(node, there): &(&Node, SoftRuleScore)| {
         let after = snapshot.load(&node.name).map(|load| load.with(&constraints.demand));
@@ -205,7 +206,9 @@ fn reason(
     (source, here): (&Node, SoftRuleScore),
     (target, there): (&Node, SoftRuleScore),
 ) -> String {
-    let (name, source, target) = (&workload.name, &source.name, &target.name);
+    let name = &workload.name;
+    let source = &source.name;
+    let target = &target.name;
     if there.unmet_preferences < here.unmet_preferences {
         format!("node affinity: {name} prefers {target} to {source}")
     } else if there.in_domains < here.in_domains {

@@ -114,7 +114,8 @@ impl<'a> WorkloadView<'a> {
 
     /// Formats how many tasks a rollout has replaced with ready ones, and what the rollout is waiting for.
     fn rollout_progress(&self) -> String {
-        let (updated, wanted) = (self.ready_count(), self.wanted());
+        let updated = self.ready_count();
+        let wanted = self.wanted();
         let settling =
             if updated == wanted { "; waiting for the last task to stay ready for `minReady`" } else { "" };
         format!(

@@ -75,7 +75,8 @@ fn decode_position(bytes: &[u8; POSITION_BYTES]) -> LogPosition {
 /// Decides how to handle a Raft message from the same cluster. If the leader's and a follower's log histories
 /// differ, the follower stops and keeps its data intact.
 pub(super) fn check_message(own: OwnLog<'_>, header: &Header, message: &Message) -> Verdict {
-    let (kind, leader) = (message.get_msg_type(), message.from);
+    let kind = message.get_msg_type();
+    let leader = message.from;
     let is_from_leader = message.term >= own.term
         && matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot);
     let contains = |position: &LogPosition| own.identity.check_contains(Some(position)).is_ok();

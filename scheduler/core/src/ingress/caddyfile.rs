@@ -85,8 +85,8 @@ impl Site<'_> {
             TlsMode::None => format!("http://{host} {{\n"),
         };
         for (i, (workload, route)) in self.routes.iter().enumerate() {
-            let (prefix, body) =
-                (prefix(route), indented(&handler(workload, route, self.state.cidr().resolver()), 2));
+            let prefix = prefix(route);
+            let body = indented(&handler(workload, route, self.state.cidr().resolver()), 2);
             // Caddy keeps the order of matchers that have two paths.
             let exact = if prefix.is_empty() { "/" } else { prefix };
             let _ = write!(text, "\t@route{i} path {exact} {prefix}/*\n\thandle @route{i} {{\n{body}\t}}\n");

@@ -47,13 +47,16 @@ impl Metrics {
         (mut usage, mut remembered): (NodeUsage, UsageHistories),
         now_ms: u64,
     ) -> UsageHistories {
-        let (name, capacity, mut arrived) = (&node.name, node.info.capacity, UsageHistories::default());
+        let name = &node.name;
+        let capacity = node.info.capacity;
+        let mut arrived = UsageHistories::default();
         if self.nodes.get(name).is_some_and(|last| now_ms < last.at_ms + REPORT_GAP_MS) {
             return arrived;
         }
         usage.tasks.retain(|task, _| state.usage(name).tasks.contains(task));
         usage.clamp(capacity);
-        let (is_saturated, total) = (usage.is_saturated(capacity), usage.total());
+        let is_saturated = usage.is_saturated(capacity);
+        let total = usage.total();
         let recall = |history: Option<UsageHistory>| {
             let mut history = history.unwrap_or_else(|| UsageHistory::before(now_ms));
             history.clamp(capacity);

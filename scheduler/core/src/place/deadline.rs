@@ -63,7 +63,8 @@ pub(super) fn schedule<'a>(
     left: Duration,
     now_ms: u64,
 ) -> Vec<TimeSlot<'a>> {
-    let (state, mut slots) = (snapshot.state(), unlimited(snapshot, tasks));
+    let state = snapshot.state();
+    let mut slots = unlimited(snapshot, tasks);
     let policy = |task| policy(state, task);
     slots.sort_by_key(|slot| {
         (slot.task.migration.is_none(), Reverse(state.priority_of(slot.task)), slot.transfer)

@@ -75,13 +75,15 @@ impl Departure {
 
 /// Simulates a whole drain, with the same order and target choices as a real drain.
 pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPlan {
-    let (state, mut plan) = (snapshot.state(), DrainPlan::default());
+    let state = snapshot.state();
+    let mut plan = DrainPlan::default();
     let mut blockers = idle_volumes_to_drain(state, node);
     blockers
         .extend(checkpoints_to_copy(state, node).map(|checkpoint| (checkpoint.subject.task.clone(), None)));
     let rates = LinkRates::of(state);
     for slot in time_slots(&snapshot, node, state.clock_ms()) {
-        let (task, leaves) = (slot.task.id.clone(), check_leaves(&mut snapshot, &slot));
+        let task = slot.task.id.clone();
+        let leaves = check_leaves(&mut snapshot, &slot);
         blockers.push((task.clone(), leaves.as_ref().err().map(ToString::to_string)));
         let Ok(Some((how, target))) = leaves else { continue };
 
@@ -210,7 +212,8 @@ pub(crate) fn departure(
     snapshot: &mut ClusterSnapshot<'_>,
     slot: &TimeSlot<'_>,
 ) -> Result<(Departure, NodeName), Refusal> {
-    let (state, task) = (snapshot.state(), slot.task);
+    let state = snapshot.state();
+    let task = slot.task;
     let request = MigrationRequest { overrides: &slot.overrides, ..MigrationRequest::new(&task.id) };
     let restart =
         |why: String| restart_target(snapshot, task).map(|target| (Departure::Restart(why), target));
@@ -286,7 +289,8 @@ fn restart_target(snapshot: &ClusterSnapshot<'_>, task: &Task) -> Option<NodeNam
 
 /// Returns the periodic checkpoint since which a task's changes would be all that has to be sent.
 fn checkpoint_base(state: &State, task: &Task) -> Option<CheckpointName> {
-    let (workload, node) = (state.workload(&task.id.workload)?, state.node_of(task)?);
+    let workload = state.workload(&task.id.workload)?;
+    let node = state.node_of(task)?;
     let own = || {
         state
             .checkpoints()

@@ -108,7 +108,8 @@ pub(crate) fn migration_constraints<'a>(
     snapshot: &ClusterSnapshot<'a>,
     request: MigrationRequest<'_>,
 ) -> Result<(Constraints, MigrationPolicy, &'a Node), Refusal> {
-    let (state, id) = (snapshot.state(), request.task);
+    let state = snapshot.state();
+    let id = request.task;
     let unknown = || Refusal::UnknownTask { task: id.clone() };
     let task = state.task(id).ok_or_else(unknown)?;
     let policy = policy(state, request)?;

@@ -57,7 +57,8 @@ pub(crate) struct Ranking<'a> {
 impl<'a> Ranking<'a> {
     /// Ranks all nodes except the task's current one.
     pub(crate) fn new(snapshot: &ClusterSnapshot<'a>, constraints: Constraints) -> Ranking<'a> {
-        let (mut fit, mut tally) = (Vec::new(), FilterSummary::default());
+        let mut fit = Vec::new();
+        let mut tally = FilterSummary::default();
         let is_other = |node: &&Node| Some(&node.name) != constraints.needs.source_node.as_ref();
         for node in snapshot.state().nodes().values().filter(is_other) {
             match score(snapshot, node, &constraints) {
@@ -104,7 +105,8 @@ fn score<'a>(
     constraints: &Constraints,
 ) -> Result<Score<'a>, PlacementBlocker> {
     constraints.check(snapshot, node, Horizon::Now)?;
-    let (needs, fit) = (&constraints.needs, constraints.fit(snapshot, node));
+    let needs = &constraints.needs;
+    let fit = constraints.fit(snapshot, node);
     let migration = if needs.source_node.is_some() { needs.restore.as_ref() } else { None };
     let loads = snapshot.load(&node.name).map(|load| (load, load.with(&constraints.demand)));
     let reserved = snapshot

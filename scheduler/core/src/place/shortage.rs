@@ -90,7 +90,8 @@ pub(crate) fn rule_warnings(state: &State, name: &WorkloadName, spec: &WorkloadS
         }
     }
     if let Some(policy) = spec.autoscaling.filter(|_| spec.replicas > 0) {
-        let (bounded, target) = (policy.clamp(spec.replicas), policy.target_cpu);
+        let bounded = policy.clamp(spec.replicas);
+        let target = policy.target_cpu;
         if bounded != spec.replicas {
             warnings.push(format!(
                 "autoscaling: the workload will be scaled to {bounded} replicas; change minReplicas or maxReplicas instead"

@@ -29,7 +29,8 @@ impl FilterSummary {
             self.kinds.entry(summary_item(&blocker)).or_insert_with(|| (0, blocker.clone(), node.clone()));
         entry.0 += 1;
         if blocker.free() > entry.1.free() {
-            (entry.1, entry.2) = (blocker, node.clone());
+            entry.1 = blocker;
+            entry.2 = node.clone();
         }
     }
 }

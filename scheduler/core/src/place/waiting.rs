@@ -144,7 +144,8 @@ pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
     if let Some(pinned) = needs.pinned.as_ref().filter(|pinned| !state.is_ready(&pinned.node)) {
         let volume = pinned.volume.as_ref().map(|volume| format!(" and holds volume {volume}"));
         let failover = failover_hint(state, task).unwrap_or_default();
-        let (node, volume) = (&pinned.node, volume.unwrap_or_default());
+        let node = &pinned.node;
+        let volume = volume.unwrap_or_default();
         return Some(format!("waiting for {node}, which is lost{volume}{failover}"));
     }
     if let Some(node) = moving_to(state, task) {
@@ -178,7 +179,8 @@ fn failover_hint(state: &State, task: &Task) -> Option<String> {
         .filter(|group| group.policy().is_some() || group.has_replicas())?;
     let blocker = match group.failover() {
         Ok(replica) => {
-            let (node, task) = (&replica.node, &task.id);
+            let node = &replica.node;
+            let task = &task.id;
             return Some(format!(
                 "; run `clusterctl volume failover {task:#}` to fail over to the replica on {node} now"
             ));

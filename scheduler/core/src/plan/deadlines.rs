@@ -62,7 +62,8 @@ fn is_source_lost_too_long(state: &State, migration: &Migration, now_ms: u64) ->
 fn failure_message(state: &State, late: &Migration) -> String {
     let Migration { source, target, params, phase, .. } = late;
     let limit = |ms| humantime::format_duration(Duration::from_millis(ms));
-    let (timeout, frozen) = (limit(params.timeout_ms), limit(params.freeze_timeout_ms(late.forced)));
+    let timeout = limit(params.timeout_ms);
+    let frozen = limit(params.freeze_timeout_ms(late.forced));
     if !state.is_ready(source) {
         return format!("source {source} was lost before {target} received all data (phase {phase:?})");
     }

@@ -187,7 +187,8 @@ fn stop_with_event(task: TaskId, message: String) -> Op {
 /// Restores the tasks that a drain has stopped with a checkpoint, even if the drain has been canceled since.
 fn plan_restores(state: &State, plan: &mut Plan) {
     for checkpoint in state.checkpoints().values().filter(|checkpoint| checkpoint.is_by_drain()) {
-        let (task, name) = (&checkpoint.subject.task, &checkpoint.name);
+        let task = &checkpoint.subject.task;
+        let name = &checkpoint.name;
         if state.task(task).is_some_and(|task| task.suspended.as_ref() == Some(name))
             && crate::checkpoints::restorable(state, name).is_ok()
         {

@@ -44,7 +44,8 @@ fn plan_completion(state: &State, workload: &Workload, run: &JobRun, now_ms: u64
         return;
     }
     let reason = failure.as_ref().map_or_else(|| "all tasks succeeded".into(), |f| f.reason.clone());
-    let (name, revision) = (workload.name.clone(), workload.revision);
+    let name = workload.name.clone();
+    let revision = workload.revision;
     plan.push(Op::FinishRun { workload: name, revision, failure: failure.map(Box::new) }, reason);
     // Keep later planners from creating or placing tasks of the finished run.
     let slots = workload.slots().into_iter();
@@ -86,7 +87,8 @@ fn plan_deletion(workload: &Workload, ended_ms: u64, now_ms: u64, plan: &mut Pla
         return;
     };
     if Duration::from_millis(now_ms.saturating_sub(ended_ms)) >= ttl_after_finished {
-        let (object, etag) = (Change::Workload(workload.name.clone()), workload.etag.clone());
+        let object = Change::Workload(workload.name.clone());
+        let etag = workload.etag.clone();
         let op = Box::new(Op::DeleteWorkload { name: workload.name.clone(), volumes: false });
         let reason = format!("the job finished {} ago", humantime::format_duration(ttl_after_finished));
         plan.push(Op::IfMatch { object, etag, op }, reason);

@@ -67,7 +67,9 @@ fn place_pending<'a>(
     // A workload's tasks differ only in leftovers from migrations, checkpoints to restore, pinned nodes and floating IPs.
     // Rank the nodes once for all tasks with none of these.
     let mut common: Option<Ranking<'a>> = None;
-    let (state, mut unplaced, mut ranked) = (snapshot.state(), Vec::new(), 0);
+    let state = snapshot.state();
+    let mut unplaced = Vec::new();
+    let mut ranked = 0;
     for (task, needs) in tasks_to_place(state, workload) {
         if plan.is_full() || ranked > RANKED_NODES_MAX {
             break;

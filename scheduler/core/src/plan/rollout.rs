@@ -156,7 +156,8 @@ impl<'a> Update<'a> {
         }
 
         let mut old = Vec::new();
-        let (mut progressing, mut steady) = (expected, 0);
+        let mut progressing = expected;
+        let mut steady = 0;
         let mut unsteady = None;
         for task in there {
             match self.slot_status(task) {
@@ -222,7 +223,8 @@ impl<'a> Update<'a> {
     fn flapping_failure(&self, task: &Task) -> Option<TaskFailure> {
         let UpdatePolicy { progress_deadline, min_ready, .. } = self.policy();
         self.has_stalled().then(|| {
-            let (within, min_ready) = (format_duration(progress_deadline), format_duration(min_ready));
+            let within = format_duration(progress_deadline);
+            let min_ready = format_duration(min_ready);
             failure(task, &format!("did not stay ready for {min_ready} within the deadline of {within}"))
         })
     }

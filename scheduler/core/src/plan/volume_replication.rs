@@ -90,7 +90,8 @@ impl<'a> ReplicaPlanner<'a, '_> {
     /// Keeps a volume group's replica on a usable node, and records an error if the replica is missing or
     /// lags too far behind.
     fn plan_required_replica(&mut self, group: &VolumeGroup<'a>) {
-        let (id, target) = (group.first().id.clone(), self.target(group));
+        let id = group.first().id.clone();
+        let target = self.target(group);
         let is_usable = |node: &Node| {
             !is_past_rebuild_delay(node, self.now_ms, self.config)
                 && !node.disk_pressure

@@ -115,7 +115,8 @@ mod tests {
     #[test]
     fn retained_address_is_reused_last() {
         let mut addresses = AddressPool::new("10.0.0.0/28".parse().unwrap());
-        let (one, two) = ("one", "two");
+        let one = "one";
+        let two = "two";
         let ips = [addresses.allocate_for(one).unwrap(), addresses.allocate_for(two).unwrap()];
         addresses.retain_for(one, ips[0]);
         addresses.retain_for(two, ips[1]);

@@ -132,7 +132,8 @@ impl EventLog {
             |old: &Event| (&old.reason, &old.message, &old.by) == (&new.reason, &new.message, &new.by);
         let last = self.buckets.get(object)?.iter().rev().take(REPEAT_WITHIN_EVENTS).copied();
         let mut same = last.filter(|position| self.get(*position).is_some_and(is_same));
-        let (later, _earlier) = (same.next()?, same.next()?);
+        let later = same.next()?;
+        let _earlier = same.next()?;
         // Preserve the order of user actions. Port forwarding is exempt: it emits an event per connection,
         // which would evict all others.
         if object.by_users && new.reason != "Forward" && self.last_of(&object.name) != Some(later) {
@@ -212,7 +213,10 @@ mod tests {
     use dray_model::event::EventLevel;
 
     fn event(object: &str, message: &str, at_ms: u64) -> Event {
-        let (object, message, reason, by) = (object.into(), message.into(), String::new(), String::new());
+        let object = object.into();
+        let message = message.into();
+        let reason = String::new();
+        let by = String::new();
         Event {
             index: 0,
             at_ms,

@@ -229,7 +229,8 @@ mod tests {
 
     #[test]
     fn other_cluster_is_rejected() {
-        let (one, other) = (ClusterIdentity::new(ClusterId(1)), ClusterIdentity::new(ClusterId(2)));
+        let one = ClusterIdentity::new(ClusterId(1));
+        let other = ClusterIdentity::new(ClusterId(2));
         assert!(!contains(&one, &other) && !contains(&ClusterIdentity::default(), &one));
         assert!(contains(&one, &ClusterIdentity::default()), "a new node joins any cluster");
     }

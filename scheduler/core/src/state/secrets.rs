@@ -93,7 +93,8 @@ impl State {
             secret.previous.iter_mut().chain([&mut secret.values]).flat_map(|values| values.values_mut())
         {
             if let Some(ciphertext) = new.get(&value.ciphertext) {
-                (value.ciphertext, value.key_number) = (ciphertext.clone(), key_number);
+                value.ciphertext = ciphertext.clone();
+                value.key_number = key_number;
             }
         }
     }

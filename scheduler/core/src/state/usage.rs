@@ -145,7 +145,8 @@ pub(crate) fn effective_requests(template: &Template) -> ResourceAmounts {
 /// Returns a container's resource requests. A missing request defaults to the limit.
 fn container_requests(container: &Container) -> ResourceAmounts {
     let resources = container.resources;
-    let (requests, limits) = (resources.requests, resources.limits);
+    let requests = resources.requests;
+    let limits = resources.limits;
     ResourceAmounts::from(Quantities {
         cpu: requests.cpu.or(limits.cpu),
         memory: requests.memory.or(limits.memory),

@@ -108,7 +108,8 @@ impl State {
 
     /// Replaces the tables that adoption changes, and rebuilds the indexes.
     pub(crate) fn replace_tables(&mut self, tables: StateTables) {
-        let (old, mut changes) = (&self.tables, std::mem::take(&mut self.changes));
+        let old = &self.tables;
+        let mut changes = std::mem::take(&mut self.changes);
         changes.extend(changed_keys(&old.workloads, &tables.workloads).map(Change::Workload));
         changes.extend(changed_keys(&old.tasks, &tables.tasks).map(Change::Task));
         changes.extend(changed_keys(&old.nodes, &tables.nodes).map(Change::Node));
@@ -118,7 +119,8 @@ impl State {
         changes.extend(changed_keys(&old.checkpoints, &tables.checkpoints).map(Change::Checkpoint));
         changes.extend(changed_keys(&old.volumes.records, &tables.volumes.records).map(Change::Volume));
         changes.extend(changed_keys(&old.objects, &tables.objects).map(Change::Object));
-        let (user, affected) = (self.user.take(), AffectedNodes::all());
+        let user = self.user.take();
+        let affected = AffectedNodes::all();
         *self = State { changes, affected, user, ..State::from_tables(tables) };
     }
 
@@ -318,7 +320,8 @@ impl State {
     /// Creates or updates a node.
     pub(crate) fn put_node(&mut self, node: Node) {
         let name = node.name.clone();
-        let (liveness, addresses) = (node.liveness, addresses_of(&node));
+        let liveness = node.liveness;
+        let addresses = addresses_of(&node);
         let old = self.tables.nodes.insert(name.clone(), node);
         if old.as_ref().is_none_or(|old| old.liveness != liveness) {
             self.reindex_node(&name);
@@ -384,7 +387,8 @@ impl State {
         }
         self.usage.count_migration(&self.tables, &migration);
         self.changes.push(Change::Migration(migration.id));
-        let (id, group) = (migration.id, migration.group);
+        let id = migration.id;
+        let group = migration.group;
         self.affected.nodes.extend([migration.source.clone(), migration.target.clone()]);
         let forgotten = self.tables.migrations.put(migration);
         self.changes.extend(forgotten.map(Change::Migration));

@@ -38,14 +38,16 @@ pub(crate) fn only_affected_assignments_change(
     if concerned.all {
         return Ok(());
     }
-    let (old, new) = (CheckpointAssignments::of(before), CheckpointAssignments::of(after));
+    let old = CheckpointAssignments::of(before);
+    let new = CheckpointAssignments::of(after);
     let with_changed_checkpoints: BTreeSet<&NodeName> =
         if concerned.checkpoints { new.changed_since(&old).collect() } else { BTreeSet::new() };
     let others = after.nodes().keys().filter(|name| before.node(name).is_some());
     for node in
         others.filter(|name| !concerned.nodes.contains(name) && !with_changed_checkpoints.contains(name))
     {
-        let (was, is) = (without_holders(before, node), without_holders(after, node));
+        let was = without_holders(before, node);
+        let is = without_holders(after, node);
         prop_assert_eq!(was, is, "the assignment of {} changed, but the node isn't marked as affected", node);
     }
     Ok(())
@@ -294,7 +296,8 @@ fn tasks_are_assigned_once(state: &State) -> Result<(), TestCaseError> {
 fn checkpoints_need_running_task(state: &State) -> Result<(), TestCaseError> {
     let mut seen = BTreeSet::new();
     for checkpoint in state.checkpoints().values().filter(|c| c.phase == CheckpointPhase::Taking) {
-        let (name, id) = (&checkpoint.name, &checkpoint.subject.task);
+        let name = &checkpoint.name;
+        let id = &checkpoint.subject.task;
         prop_assert!(seen.insert(id), "two checkpoints of {} are in progress", id);
         let runs = state.task(id).is_some_and(|task| {
             task.node.as_ref() == Some(&checkpoint.node)
@@ -326,7 +329,8 @@ fn task_images_stay_pinned(before: &State, after: &State) -> Result<(), TestCase
     for (id, task) in after.tasks() {
         let same = |old: &&Task| (old.revision, old.created_ms) == (task.revision, task.created_ms);
         let Some(old) = before.task(id).filter(same) else { continue };
-        let (then, now) = (image(before, old).unwrap_or_default(), image(after, task).unwrap_or_default());
+        let then = image(before, old).unwrap_or_default();
+        let now = image(after, task).unwrap_or_default();
         // A workload applied to a cluster without nodes waits for its image, and isn't pinned yet.
         if !then.contains('@') {
             prop_assert!(before.image(&then).is_none(), "{} isn't pinned to {}", id, then);
@@ -360,7 +364,8 @@ fn checkpoint_chains_stay_complete(before: &State, state: &State) -> Result<(), 
         }
     }
     for checkpoint in state.checkpoints().values() {
-        let (name, old) = (&checkpoint.name, before.checkpoint(&checkpoint.name));
+        let name = &checkpoint.name;
+        let old = before.checkpoint(&checkpoint.name);
         prop_assert!(old.is_none_or(|old| old.phase <= checkpoint.phase), "the phase of {} regressed", name);
         prop_assert!(
             !checkpoint.deleted || needed.contains(&checkpoint.name),

@@ -139,7 +139,9 @@ enum Input {
 }
 
 fn input() -> impl Strategy<Value = Input> {
-    let (node, workload, slot) = (0..4u8, 0..5u8, 0..3u32);
+    let node = 0..4u8;
+    let workload = 0..5u8;
+    let slot = 0..3u32;
     let phase = prop_oneof![
         Just(TaskPhase::Pending),
         Just(TaskPhase::Running),
@@ -282,8 +284,10 @@ fn report_op(
     migrations: Vec<MigrationReport>,
     checkpoints: Vec<CheckpointReport>,
 ) -> Op {
-    let (images, all_checkpoints) = (vec![], false);
-    let (discarded_volumes, replicas) = (vec![], vec![]);
+    let images = vec![];
+    let all_checkpoints = false;
+    let discarded_volumes = vec![];
+    let replicas = vec![];
     Op::Report(NodeReport {
         node: node.clone(),
         session,
@@ -313,7 +317,8 @@ struct World {
 impl World {
     fn new() -> World {
         let state = State::new("10.88.0.0/24".parse().unwrap());
-        let (given, offered) = (BTreeMap::new(), BTreeMap::new());
+        let given = BTreeMap::new();
+        let offered = BTreeMap::new();
         let mut world = World { other: state.clone(), state, now_ms: 1_000_000, given, offered };
         // Initial state: three nodes running two tasks.
         let nodes = (0..3).map(|node| Input::Register { node, boot: 0 });

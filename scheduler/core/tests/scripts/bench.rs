@@ -349,7 +349,8 @@ impl Bench {
     /// Builds a migration command, choosing the target nodes as the API does.
     fn migrate(&self, args: &ScriptArgs<'_>) -> Op {
         let tasks = args.at(1).split(',').map(|task| task.parse().unwrap()).collect();
-        let (target, overrides) = (args.positional.get(2).map(|node| name(node)), overrides(args));
+        let target = args.positional.get(2).map(|node| name(node));
+        let overrides = overrides(args);
         let chosen = target.is_none().then(|| {
             choose_targets(ClusterSnapshot::with_loads(&self.state, &self.config.loads), &tasks, &overrides)
         });
@@ -424,7 +425,10 @@ impl Bench {
     fn report(&self, args: &ScriptArgs<'_>) -> Op {
         let node = name(args.at(1));
         let session = self.state.session(&node).unwrap_or(0);
-        let (mut tasks, mut migrations, mut images, mut checkpoints) = (vec![], vec![], vec![], vec![]);
+        let mut tasks = vec![];
+        let mut migrations = vec![];
+        let mut images = vec![];
+        let mut checkpoints = vec![];
         match args.at(0) {
             "report" => tasks.push(self.task_report(args)),
             "milestone" => migrations.push(milestone(args)),
@@ -528,10 +532,14 @@ impl Bench {
             restarts: task.restarts,
             ..TaskReport::new(task.task, task.epoch, done(task.desired), self.now_ms)
         });
-        let (tasks, session) = (tasks.collect(), self.state.session(node).unwrap_or(0));
-        let (migrations, images, checkpoints) = (vec![], vec![], vec![]);
+        let tasks = tasks.collect();
+        let session = self.state.session(node).unwrap_or(0);
+        let migrations = vec![];
+        let images = vec![];
+        let checkpoints = vec![];
         let discarded = assigned.volumes.into_iter().filter(|(_, duty)| *duty == VolumeAction::Discard);
-        let (all_checkpoints, discarded_volumes) = (false, discarded.map(|(dir, _)| dir).collect());
+        let all_checkpoints = false;
+        let discarded_volumes = discarded.map(|(dir, _)| dir).collect();
         let replicas = vec![];
         let op = Op::Report(NodeReport {
             node: node.clone(),
@@ -654,7 +662,8 @@ fn spec(args: &ScriptArgs<'_>) -> WorkloadSpec {
     let ends = matches!(args.key("kind"), Some("job" | "cron"));
     let number = |key: &str| args.key(key).map_or(1, |text| text.parse::<u32>().unwrap());
     let job = ends.then(|| {
-        let (deadline, keep) = (args.key("deadline"), args.key("keep-for"));
+        let deadline = args.key("deadline");
+let keep = args.key("keep-for");
         serde_json::json!({
             "completions": number("completions"), "parallelism": number("parallel"), "activeDeadline": deadline,
             "ttlAfterFinished": keep,

@@ -236,7 +236,8 @@ fn image(i: &ImageAssignment) -> String {
 
 fn checkpoint_assignment(c: &CheckpointAssignment) -> String {
     let readers: Vec<&str> = c.readers.iter().map(|reader| reader.as_str()).collect();
-    let (name, readers) = (&c.checkpoint, readers.join(","));
+    let name = &c.checkpoint;
+    let readers = readers.join(",");
     match &c.action {
         CheckpointAction::Take { epoch, leave_running, .. } => {
             let then = if *leave_running { "" } else { ", then stop" };
@@ -269,7 +270,8 @@ pub(crate) fn checkpoint(c: &Checkpoint) -> String {
 }
 
 fn migration_assignment(m: &MigrationAssignment) -> String {
-    let (id, task) = (m.migration, &m.task);
+    let id = m.migration;
+    let task = &m.task;
     let mut line = format!("{:?} of {id} {}@{} {:?}{}", m.side, task.task, task.epoch, m.phase, mounts(task));
     if m.params.dirty_tracking != DirtyTracking::None {
         line += &format!(" by {:?}", m.params.dirty_tracking);

@@ -101,7 +101,8 @@ impl Credential {
 
 /// Returns the ID and the text of a new token.
 pub fn new_token(user: &str, random: [u8; 32]) -> (String, String) {
-    let (id, secret) = (hex::encode(&random[..5]), hex::encode(&random[5..]));
+    let id = hex::encode(&random[..5]);
+    let secret = hex::encode(&random[5..]);
     let text = format!("{TOKEN_PREFIX}_{user}_{id}_{secret}");
     (id, text)
 }
@@ -122,7 +123,8 @@ mod tests {
         use AuthenticationError::{Expired, Malformed, UnknownToken};
         let mut state = State::new("10.88.0.0/16".parse().unwrap());
         let (id, text) = new_token("admin", [7; 32]);
-        let (user, description) = ("admin".into(), String::new());
+        let user = "admin".into();
+        let description = String::new();
         let token = NewToken {
             user,
             id: id.clone(),

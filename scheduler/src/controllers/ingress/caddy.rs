@@ -53,8 +53,8 @@ impl Caddy {
         let requests = tokio_stream::iter(inputs.map(|input| ExecRequest { message: Some(input) }))
             .chain(tokio_stream::pending());
         let run = async {
-            let (mut outputs, mut stderr) =
-                (self.agent.clone().exec(requests).await?.into_inner(), Vec::new());
+            let mut outputs = self.agent.clone().exec(requests).await?.into_inner();
+            let mut stderr = Vec::new();
             while stderr.len() < RESPONSE_BYTES_MAX {
                 match outputs.message().await?.context("the command has no exit code")?.message {
                     Some(Output::ExitCode(0)) => return Ok(None),
@@ -98,8 +98,8 @@ impl Caddy {
         let request =
             LogsRequest { task: self.task.clone(), tail_lines: Some(LOG_LINES), ..Default::default() };
         let read = async {
-            let (mut responses, mut log) =
-                (self.agent.clone().logs(request).await?.into_inner(), String::new());
+            let mut responses = self.agent.clone().logs(request).await?.into_inner();
+            let mut log = String::new();
             while let Some(response) = responses.message().await?.filter(|_| log.len() < RESPONSE_BYTES_MAX) {
                 log.extend(response.lines.iter().map(|line| String::from_utf8_lossy(&line.text)));
             }

@@ -79,7 +79,8 @@ impl Routes {
     /// Returns the host of the section `victim` if Caddy would present another namespace's certificate for it, that of
     /// the section `owner`, instead of obtaining its own.
     fn shadowed<'a>(&self, owner: &str, victim: &'a str) -> Option<&'a str> {
-        let ((namespace, _), (other, host)) = (owner.split_once('/')?, victim.split_once('/')?);
+        let (namespace, _) = owner.split_once('/')?;
+        let (other, host) = victim.split_once('/')?;
         let text =
             self.file.0.get(victim).filter(|text| namespace != other && text.starts_with("https://"))?;
         let (_, content) = self.pem_of(self.file.0.get(owner)?).filter(|_| self.pem_of(text).is_none())?;

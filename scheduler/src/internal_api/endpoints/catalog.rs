@@ -45,7 +45,8 @@ impl Catalog {
         let changes = ring.after(self.index).ok();
         let is_behind = changes.is_none();
         let mut has_new_nodes = is_behind;
-        let (mut touched, mut tasks) = (BTreeSet::new(), BTreeSet::new());
+        let mut touched = BTreeSet::new();
+        let mut tasks = BTreeSet::new();
         for change in changes.into_iter().flatten() {
             match change {
                 Change::Workload(name) => drop(touched.insert(name.clone())),
@@ -214,7 +215,8 @@ mod tests {
     #[test]
     fn each_reader_gets_its_own_delta() {
         let mut catalog = Catalog::default();
-        let (mut first, mut second) = (None, None);
+        let mut first = None;
+        let mut second = None;
         assert_eq!(
             catalog.since(&mut first),
             Some(CatalogChange { is_full: true, nodes: Some([].into()), ..Default::default() })

@@ -49,7 +49,8 @@ impl EndpointMap {
             }
             present.insert(change, location);
         }
-        (self.index, self.position) = (state.applied(), state.identity().position());
+        self.index = state.applied();
+        self.position = state.identity().position();
         self.replace(present)
     }
 

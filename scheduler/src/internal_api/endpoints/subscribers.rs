@@ -62,10 +62,12 @@ impl Subscribers {
         if let Some(former) = self.by_node.get(&node).copied() {
             self.close(former);
         }
-        let (stream, wake) = (StreamId(self.next), Arc::new(Notify::new()));
+        let stream = StreamId(self.next);
+        let wake = Arc::new(Notify::new());
         self.next += 1;
         self.by_node.insert(node.clone(), stream);
-        let (addresses, pending) = (BTreeSet::new(), BTreeSet::new());
+        let addresses = BTreeSet::new();
+        let pending = BTreeSet::new();
         self.streams.insert(stream, Subscriber { node, addresses, pending, wake: wake.clone() });
         (stream, wake)
     }

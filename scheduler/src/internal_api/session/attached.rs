@@ -256,7 +256,8 @@ impl ActiveSession {
             return;
         }
         if let Some(sequence) = self.unconfirmed.take() {
-            let (handle, at) = (self.cluster.handle().clone(), self.sessions.next_confirmation());
+            let handle = self.cluster.handle().clone();
+            let at = self.sessions.next_confirmation();
             self.confirming.push(Box::pin(async move {
                 sleep_until(at.into()).await;
                 handle.read_index().await.map(|_| sequence)

@@ -110,7 +110,8 @@ impl PendingReports {
         // Warnings use a separate command and go last, because a frozen task may be waiting for the other
         // reports.
         let warnings = std::mem::take(&mut self.warnings);
-        let (node, session) = (self.batch.node.clone(), self.batch.session);
+        let node = self.batch.node.clone();
+        let session = self.batch.session;
         let empty = PendingReports::new(node.clone(), session);
         if self.batch == empty.batch {
             self.bytes = 0;
@@ -252,7 +253,8 @@ mod tests {
             report.migrations[0].failure = failure.into();
             report
         };
-        let (mut waiting, failure) = (pending(), "ü".repeat(4000));
+        let mut waiting = pending();
+        let failure = "ü".repeat(4000);
         waiting.add(failed(&failure)).unwrap();
         assert!((0..2000).any(|_| waiting.add(failed(&failure)).is_err()));
         assert_eq!(waiting.batch.migrations[0].milestone, Milestone::Failed { failure });

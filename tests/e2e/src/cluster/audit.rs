@@ -57,7 +57,8 @@ struct NodePaths {
 
 impl NodePaths {
     fn of(cluster: &Cluster, node: &str) -> Result<NodePaths> {
-        let (layout, member) = (cluster.layout(), cluster.member(node)?);
+        let layout = cluster.layout();
+        let member = cluster.member(node)?;
         Ok(NodePaths { data_dir: layout.data_dir(member), cgroup: format!("{}/{member}", layout.cgroup()) })
     }
 
@@ -108,7 +109,8 @@ impl Cluster {
         crate::wait::until_ok("each task to run exactly once", CLEANUP_TIMEOUT, || {
             let expected = self.expected()?;
             self.audit_checkpoints()?;
-            let (volumes, processes) = (self.volumes()?, process::all());
+            let volumes = self.volumes()?;
+            let processes = process::all();
             for node in self.node_names().into_iter().filter(|node| self.has_power(node)) {
                 let wanted = expected.get(&node).cloned().unwrap_or_default();
                 self.audit_node(&node, &wanted, &volumes, &processes).with_context(|| node.clone())?;
@@ -119,7 +121,8 @@ impl Cluster {
 
     /// Returns the PIDs in a task's container, keyed by node and instance.
     pub fn processes_of(&self, task: &str) -> Result<BTreeMap<(String, String), Vec<i32>>> {
-        let (mut found, processes) = (BTreeMap::new(), process::all());
+        let mut found = BTreeMap::new();
+        let processes = process::all();
         for node in self.node_names() {
             for (instance, pids) in instances(&NodePaths::of(self, &node)?, &processes) {
                 if is_instance_of(&instance, task) {
@@ -199,7 +202,8 @@ impl Cluster {
     /// Sets the memory limit of a task's cgroups on `node`, and returns whether any were found. The node
     /// agent must be running.
     pub fn limit_memory(&self, node: &str, task: &str, bytes: u64) -> Result<bool> {
-        let (bytes, mut found) = (bytes.to_string(), false);
+        let bytes = bytes.to_string();
+        let mut found = false;
         for dir in cgroup_dirs(self.pid(node)?, &NodePaths::of(self, node)?) {
             for name in subdirs_in(&dir).into_iter().filter(|name| is_instance_of(name, task)) {
                 // The memory+swap limit must not be below the memory limit, so lift it first.
@@ -323,8 +327,8 @@ impl Cluster {
         }
         let mounted = mounted_instances(agent)?;
         ensure!(mounted.is_subset(wanted), "mounts: found {mounted:?}, expected {wanted:?}");
-        let (now, before) =
-            (links(self, node)?.len(), self.baseline.links.get(node).copied().unwrap_or_default());
+        let now = links(self, node)?.len();
+        let before = self.baseline.links.get(node).copied().unwrap_or_default();
         ensure!(now == before + wanted.len(), "found {now} links, expected {before} plus one per task");
         self.audit_privacy(node)
     }
@@ -408,7 +412,8 @@ fn base_of(dirs: &[PathBuf], name: &str) -> Result<Option<String>> {
     let file = dirs.iter().find_map(|dir| File::open(dir.join(format!("{name}.dray"))).ok());
     let mut file = file.with_context(|| format!("file of checkpoint {name} not found on any node"))?;
     // Layout: "DRAYCKPT", version, section kind, section length, section checksum.
-    let (mut length, mut header) = ([0; 4], Vec::new());
+    let mut length = [0; 4];
+    let mut header = Vec::new();
     file.seek(SeekFrom::Start(13))?;
     file.read_exact(&mut length)?;
     file.seek(SeekFrom::Current(4))?;

@@ -132,7 +132,8 @@ impl Shared {
     }
 
     fn forward(&self, head: &[String]) -> Result<Vec<u8>> {
-        let (mut registry, mut whole) = (TcpStream::connect(self.registry)?, Vec::new());
+        let mut registry = TcpStream::connect(self.registry)?;
+        let mut whole = Vec::new();
         write!(registry, "{}\r\nConnection: close\r\n\r\n", head.join("\r\n"))?;
         registry.read_to_end(&mut whole)?;
         Ok(whole)

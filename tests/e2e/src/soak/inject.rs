@@ -94,8 +94,10 @@ impl<'a> FaultInjection<'a> {
 
     /// Applies the fault. Returns false if the process or cgroup that it targets doesn't exist.
     fn apply_fault(&mut self, migration: &str) -> Result<bool> {
-        let (cluster, task) = (self.cluster, self.step.task.as_str());
-        let (source, target) = (self.source, self.target);
+        let cluster = self.cluster;
+        let task = self.step.task.as_str();
+        let source = self.source;
+        let target = self.target;
         match self.step.fault {
             SoakFault::Nothing => Ok(true),
             SoakFault::KillSource => self.kill(source),

@@ -36,8 +36,10 @@ fn apply(
     mut template: Value,
 ) -> Result<()> {
     container["name"] = "main".into();
-    (template["containers"], template["terminationGracePeriod"]) = (json!([container]), "0s".into());
-    (spec["type"], spec["template"]) = ("service".into(), template);
+    template["containers"] = json!([container]);
+    template["terminationGracePeriod"] = "0s".into();
+    spec["type"] = "service".into();
+    spec["template"] = template;
     cluster.apply(
         &json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": name }, "spec": spec })
             .to_string(),

@@ -76,7 +76,8 @@ fn cluster_cpu_baseline_applies_unless_the_workload_has_its_own() -> Result<()> 
         let apply = |name: &str, baseline: Option<&str>, systemd: bool| {
             let container = json!({"image": "busybox:1", "command": ["sleep", "600"], "systemd": systemd});
             let template = json!({"cpuBaseline": baseline, "containers": [container]});
-            let (metadata, spec) = (json!({"name": name}), json!({"template": template}));
+            let metadata = json!({"name": name});
+            let spec = json!({"template": template});
             let manifest =
                 json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": metadata, "spec": spec});
             cluster.apply(&manifest.to_string())

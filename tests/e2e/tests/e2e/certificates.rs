@@ -46,7 +46,8 @@ fn certificates_of_seconds_are_renewed() -> Result<()> {
     with_cluster("certificates-renewed", TWO_NODES, |cluster| {
         let client = start_client(cluster)?;
         cluster.configure("scheduler-1", "certificate_lifetime = '4s'")?;
-        let (agent, mut seen) = (cluster.pid("node-1")?, BTreeSet::new());
+        let agent = cluster.pid("node-1")?;
+        let mut seen = BTreeSet::new();
         while seen.len() < short_or_full(7, 100) {
             wait::until_ok("a new certificate", WAIT_TIMEOUT, || {
                 ensure!(seen.insert(fs::read(certificate(cluster, "node-1")?)?), "it is unchanged");

@@ -190,7 +190,8 @@ fn incremental_checkpoints_export_as_one_file() -> Result<()> {
         create(&["--name", "second", "--base", "first"])?;
         let bytes =
             |name: &str| -> Result<u64> { Ok(ready(cluster, name)?.file.context("no file")?.size_bytes) };
-        let (full, less) = (bytes("first")?, bytes("second")?);
+        let full = bytes("first")?;
+        let less = bytes("second")?;
         ensure!(less < full / 3, "{less} of {full} bytes");
         // A deleted base checkpoint is no longer listed, but the incremental one still needs its data.
         cluster.ctl(&["checkpoint", "delete", "first"])?;
@@ -202,7 +203,8 @@ fn incremental_checkpoints_export_as_one_file() -> Result<()> {
         cluster.load_client("load-0", &watcher)?.check().context("state check failed after the rollback")?;
         cluster.ctl(&["checkpoint", "import", &file.to_string_lossy(), "--name", "third"])?;
         cluster.ctl(&["checkpoint", "restore", "--no-wait", "third", "--as", "twin"])?;
-        let (one, twin) = (cluster.wait_running("load-0")?, cluster.wait_running("twin-0")?);
+        let one = cluster.wait_running("load-0")?;
+        let twin = cluster.wait_running("twin-0")?;
         ensure!(one.ip != twin.ip, "the clone has the original's IP address");
         cluster.load_client("twin-0", &watcher)?.check().context("state check of the clone failed")?;
         cluster

@@ -89,7 +89,8 @@ fn start(cluster: &Cluster, fields: &str) -> Result<Vec<String>> {
     cluster.import("python")?;
     let workload = server("echo", &format!("floatingIP: {ADDRESS}, {fields}"));
     cluster.apply(&format!("{workload}\n---\n{}", pool("10.77.0.150-10.77.0.151")))?;
-    let (home, mut nodes) = (cluster.wait_running("echo-0")?.node, cluster.node_names());
+    let home = cluster.wait_running("echo-0")?.node;
+    let mut nodes = cluster.node_names();
     nodes.sort_by_key(|node| *node != home);
     wait_for_answers(cluster, "tcp/7000 udp/7000", &format!("{CLIENT} {CLIENT}"))?;
     Ok(nodes)
@@ -269,8 +270,8 @@ fn hook_follows_the_address_while_the_former_node_forwards() -> Result<()> {
         let calls = [(0, "acquire"), (1, "acquire"), (0, "release")]
             .map(|(node, verb)| format!("{} {verb} {ADDRESS} echo-0\n", nodes[node]));
         wait::until_ok("the hook to follow, and the detour to show", WAIT_TIMEOUT, || {
-            let (called, node) =
-                (std::fs::read_to_string(&log)?, cluster.ctl(&["describe", "node", &nodes[0]])?);
+            let called = std::fs::read_to_string(&log)?;
+            let node = cluster.ctl(&["describe", "node", &nodes[0]])?;
             ensure!(called.starts_with(&calls.concat()) && node.contains("(echo-0 1)"), "{called}{node}");
             Ok(())
         })?;

@@ -189,7 +189,8 @@ fn manifest(name: &str, container: &str) -> String {
 }
 
 fn import(cluster: &Cluster) -> Result<()> {
-    let (root, archive) = (tempfile::tempdir()?, tempfile::NamedTempFile::new()?);
+    let root = tempfile::tempdir()?;
+    let archive = tempfile::NamedTempFile::new()?;
     let archive = archive.path().to_string_lossy();
     let run = |script: &str| {
         let status = Command::new("sh").args(["-ec", script]).current_dir(&root).status()?;

@@ -49,7 +49,8 @@ fn revision_keeps_its_image_after_retag() -> Result<()> {
 /// Imports a plain root file system as `app:1`.
 fn import(cluster: &Cluster, version: &str) -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (root, archive) = (dir.path().join("root"), dir.path().join("app.tar"));
+    let root = dir.path().join("root");
+    let archive = dir.path().join("app.tar");
     std::fs::create_dir_all(root.join("bin"))?;
     std::fs::copy("/bin/busybox", root.join("bin/busybox")).context("busybox-static must be installed")?;
     std::os::unix::fs::symlink("busybox", root.join("bin/sh"))?;
@@ -69,7 +70,8 @@ fn wait_for_image_count(cluster: &Cluster, wanted: usize) -> Result<()> {
     wait::until_ok(&format!("each node to have {wanted} images"), WAIT_TIMEOUT, || {
         for node in cluster.node_names() {
             let images = cluster.data_dir(&node)?.join("images");
-            let (blobs, layers) = (count(&images.join("blobs/sha256"))?, count(&images.join("layers"))?);
+            let blobs = count(&images.join("blobs/sha256"))?;
+            let layers = count(&images.join("layers"))?;
             // Each image has three blobs: manifest, config and layer. The layer is unpacked only where a task
             // needs it.
             ensure!(blobs == 3 * wanted && layers <= wanted, "{node} has {blobs} blobs, {layers} layers");

@@ -230,7 +230,8 @@ fn acme_certificates_are_renewed_and_failures_are_shown() -> Result<()> {
         let routes = json!([{ "host": "shop.test", "port": 8000 }, { "host": "blocked.test", "port": 8000 }]);
         cluster.apply(&manifest("shop", 1, &routes))?;
         cluster.wait_for_host("shop.test")?;
-        let (first, root) = (host(cluster, "shop.test")?, format!("{}/root.pem", cluster.dir().display()));
+        let first = host(cluster, "shop.test")?;
+        let root = format!("{}/root.pem", cluster.dir().display());
         ensure!(first["issuer"].as_str().is_some_and(|issuer| issuer.contains("Pebble")), "{first}");
         wait_for_row(cluster, "blocked.test", "OrderFailed")?;
         // Caddy reads `renew_interval` only when it starts.
@@ -269,7 +270,8 @@ fn campaign_certificates_survive_the_loss_of_the_node() -> Result<()> {
         cluster.enable_ingress(&[])?;
         cluster.apply(&manifest("shop", 2, &json!([{ "host": "shop.localhost", "port": 8000 }])))?;
         cluster.wait_for_host("shop.localhost")?;
-        let (ca, node) = (cluster.ingress_ca()?.display().to_string(), cluster.task(INGRESS_TASK)?.node);
+        let ca = cluster.ingress_ca()?.display().to_string();
+        let node = cluster.task(INGRESS_TASK)?.node;
         let serial =
             || curl(cluster, &["https://shop.localhost", "--cacert", &ca, "-f", "-m5", "-w", "%{certs}"]);
         let before = serial()?;

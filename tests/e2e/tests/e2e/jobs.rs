@@ -39,7 +39,8 @@ fn node_loss_does_not_rerun_succeeded_tasks() -> Result<()> {
             ensure!(tasks[0].0 == "exited" && tasks[1].0 == "running", "{tasks:?}");
             Ok(())
         })?;
-        let (done, open) = (cluster.task("sums-0")?.node, cluster.task("sums-1")?.node);
+        let done = cluster.task("sums-0")?.node;
+        let open = cluster.task("sums-1")?.node;
         ensure!(done != open, "both tasks are on {done}");
         cluster.power_off(&done)?;
         cluster.power_off(&open)?;

@@ -67,7 +67,8 @@ fn maintenance_stops_at_a_failure_and_resumes() -> Result<()> {
         let plan = String::from_utf8_lossy(&refusal.stdout);
         ensure!(!refusal.status.success() && plan.contains("Blocked: stuck-0 can't leave"), "{refusal:?}");
         cluster.apply(&workload("stuck", 0, "migration: {mode: never, fallback: restart}"))?;
-        let (dir, before) = (cluster.dir().display(), boot_ids(cluster)?);
+        let dir = cluster.dir().display();
+        let before = boot_ids(cluster)?;
         let command = format!("echo $DRAY_NODE >>{dir}/runs; printf '%9999s\\033[2J'; cat {dir}/patch");
         let failure = cluster.ctl_refused(&["cluster", "reboot", "--run", &command], b"")?;
         ensure!(failure.contains("exited with code 1") && failure.contains("No such file"), "{failure}");

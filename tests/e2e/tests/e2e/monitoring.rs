@@ -21,7 +21,8 @@ const EXPORTER: &str =
 
 fn output(command: &mut Command) -> Result<String> {
     let done = command.output().with_context(|| format!("failed to run {command:?}"))?;
-    let (stdout, stderr) = (String::from_utf8(done.stdout)?, String::from_utf8_lossy(&done.stderr));
+    let stdout = String::from_utf8(done.stdout)?;
+    let stderr = String::from_utf8_lossy(&done.stderr);
     ensure!(done.status.success(), "{}: {stdout}{stderr}", command.get_program().display());
     Ok(stdout)
 }
@@ -51,7 +52,8 @@ struct Prometheus<'a> {
 
 impl<'a> Prometheus<'a> {
     fn start(cluster: &'a Cluster) -> Result<Prometheus<'a>> {
-        let (dir, shipped) = (tempfile::tempdir()?, repository().join("deploy/monitoring"));
+        let dir = tempfile::tempdir()?;
+        let shipped = repository().join("deploy/monitoring");
         let config = fs::read_to_string(shipped.join("prometheus.yml"))?;
         let config = config
             .replace("192.0.2.", "10.77.0.")
@@ -163,8 +165,8 @@ fn prometheus_finds_the_cluster_and_faults_fire_alerts() -> Result<()> {
 fn rules_pass_their_tests_and_have_runbooks() -> Result<()> {
     let dir = repository().join("deploy/monitoring");
     output(Command::new("promtool").args(["test", "rules", "alerts.test.yml"]).current_dir(&dir))?;
-    let (rules, tests) =
-        (fs::read_to_string(dir.join("alerts.yml"))?, fs::read_to_string(dir.join("alerts.test.yml"))?);
+    let rules = fs::read_to_string(dir.join("alerts.yml"))?;
+    let tests = fs::read_to_string(dir.join("alerts.test.yml"))?;
     let runbooks = fs::read_to_string(repository().join("docs/alerts.md"))?;
     for name in rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
         let is_linked = rules.contains(&format!("alerts.md#{}\n", name.to_lowercase()));
@@ -279,7 +281,8 @@ fn check_user_actions(cluster: &Cluster, node: &str, token: &str) -> Result<()> 
 
 /// Lints what both daemons export, and compares it with the reference. Returns the scheduler's text.
 fn check_metrics(cluster: &Cluster, token: &str) -> Result<String> {
-    let (node, scheduler) = (cluster.scrape("node-1", token)?, cluster.scrape(SCHEDULER, token)?);
+    let node = cluster.scrape("node-1", token)?;
+    let scheduler = cluster.scrape(SCHEDULER, token)?;
     let mut tables = String::new();
     for (title, text) in [("Schedulers", &scheduler), ("Nodes", &node)] {
         let file = cluster.dir().join("metrics.txt");
@@ -305,7 +308,8 @@ fn check_metrics(cluster: &Cluster, token: &str) -> Result<String> {
 fn only_the_metrics_role_scrapes_and_nodes_need_no_scheduler_for_that() -> Result<()> {
     with_cluster("metrics-access", ClusterSize { schedulers: 1, nodes: 1 }, |cluster| {
         cluster.ctl(&["namespace", "create", "shop"])?;
-        let (all, one) = (add_user(cluster, "all", "metrics")?, add_user(cluster, "one", "operator:shop")?);
+        let all = add_user(cluster, "all", "metrics")?;
+        let one = add_user(cluster, "one", "operator:shop")?;
         let refused = |daemon, token: &str, code| {
             let error = cluster.scrape(daemon, token).err().context("the scrape was allowed")?.to_string();
             ensure!(error.contains(&format!("error: {code}")), "{daemon}: {error}");

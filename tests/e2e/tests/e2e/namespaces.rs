@@ -42,7 +42,8 @@ fn namespaces_keep_equal_names_apart() -> Result<()> {
     with_cluster("namespaces", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         // The longest names, which become parts of paths and cgroups.
-        let (far, long) = ("n".repeat(63), "w".repeat(52));
+        let far = "n".repeat(63);
+        let long = "w".repeat(52);
         refused(
             cluster,
             &["-n", "shop", "apply", "-f", "-"],

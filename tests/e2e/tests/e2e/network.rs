@@ -99,7 +99,8 @@ fn check_all_connection_kinds(cluster: &Cluster) -> Result<()> {
             wait_for_success(spawn_external(cluster, &["call", &to, "--seconds", "0"])?)
         })?;
     }
-    let (mut direct, mut forwarded) = (dial(&home)?, dial(other)?);
+    let mut direct = dial(&home)?;
+    let mut forwarded = dial(other)?;
     for task in ["inside-0", "outgoing-0"] {
         cluster.wait_running(task).with_context(|| cluster.ctl(&["logs", task]).unwrap_or_default())?;
     }

@@ -74,7 +74,8 @@ fn check_logs_during_restarts(cluster: &Cluster) -> Result<()> {
 
 fn check_execs_hold_no_threads(cluster: &Cluster, node: &str) -> Result<()> {
     let threads = || anyhow::Ok(std::fs::read_dir(format!("/proc/{}/task", cluster.pid(node)?))?.count());
-    let (before, mut execs) = (threads()?, Vec::new());
+    let before = threads()?;
+    let mut execs = Vec::new();
     for _ in 0..30 {
         let mut exec = cluster.command(&["exec", "-i", "box-0", "cat"])?.stdin(Stdio::piped()).spawn()?;
         exec.stdin.as_mut().context("stdin isn't piped")?.write_all(b"x")?;

@@ -54,8 +54,8 @@ fn commits_survive_edits_and_scale_to_zero() -> Result<()> {
         init_pgbench(&stage, 1)?;
         let mut committed = 0;
         for edit in 1..=short_or_full(3, 10) {
-            let (grace, memory) =
-                (format!("terminationGracePeriod: {}s", 30 + edit), format!("memory: {}Mi", 512 + edit));
+            let grace = format!("terminationGracePeriod: {}s", 30 + edit);
+            let memory = format!("memory: {}Mi", 512 + edit);
             let zone = format!("env: [{{ name: TZ, value: 'UTC+{edit}' }}]\n        user:");
             let edits =
                 [("terminationGracePeriod: 30s", &*grace), ("memory: 512Mi", &*memory), ("user:", &*zone)];
@@ -90,7 +90,8 @@ fn keeps_serving_while_node_is_cut_off() -> Result<()> {
             )?;
         }
         cluster.set_partitioned(&before.node, true)?;
-        let (since, mut committed) = (Instant::now(), 0);
+        let since = Instant::now();
+        let mut committed = 0;
         while since.elapsed() < Duration::from_secs(60) {
             committed += pgbench_script(&stage)?;
             std::thread::sleep(short_or_full(Duration::from_secs(3), Duration::ZERO));

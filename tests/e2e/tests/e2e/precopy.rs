@@ -338,7 +338,8 @@ fn high_dirty_rate_throttles_task() -> Result<()> {
         ensure!(migration.throttle_percent > 0, "the task wasn't throttled: {migration:?}");
         let before = scene.load.writes()?;
         wait::until_ok("the task to regain its write rate", WAIT_TIMEOUT, || {
-            let (from, started) = (scene.load.writes()?, std::time::Instant::now());
+            let from = scene.load.writes()?;
+            let started = std::time::Instant::now();
             std::thread::sleep(Duration::from_millis(500));
             let pages = scene.load.writes()? - from;
             // On an idle machine, 200 MB/s would be 48,000 pages per second.
@@ -473,7 +474,8 @@ fn excess_migrations_are_queued() -> Result<()> {
         cluster.apply(&load("load", 6, &["--mib=32", "--rate=5"], 128, MIGRATION_POLICY))?;
         let tasks: Vec<Task> =
             (0..6).map(|n| cluster.wait_running(&format!("load-{n}"))).collect::<Result<_>>()?;
-        let (home, other) = (tasks[0].node.clone(), other_node(cluster, &tasks[0].node)?);
+        let home = tasks[0].node.clone();
+        let other = other_node(cluster, &tasks[0].node)?;
         for task in tasks.iter().filter(|task| task.node != home) {
             cluster.migrate_and_wait(&task.name, &home)?;
         }

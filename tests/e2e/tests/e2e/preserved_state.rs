@@ -190,7 +190,8 @@ fn both_ends_of_a_connection_migrate() -> Result<()> {
     with_cluster("talking", THREE_NODES, |cluster| {
         cluster.import_load()?;
         cluster.apply(&load("load", 2, &["--mib=16"], 128, MIGRATION_POLICY))?;
-        let (one, other) = (cluster.wait_running("load-0")?, cluster.wait_running("load-1")?);
+        let one = cluster.wait_running("load-0")?;
+        let other = cluster.wait_running("load-1")?;
         let watcher = cluster.node_names().pop().context("nodes")?;
         let mut clients =
             [cluster.load_client("load-0", &watcher)?, cluster.load_client("load-1", &watcher)?];

@@ -72,7 +72,8 @@ fn full_disk_kills_no_container() -> Result<()> {
         let pids = cluster.processes_of("logs-0")?;
         let init = pids.values().flatten().min().copied().context("the task has no init process")?;
         let full = FullDisk::of(&cluster.data_dir(&task.node)?)?;
-        let (before, written) = (lines(cluster)?, process::written_bytes(init)?);
+        let before = lines(cluster)?;
+        let written = process::written_bytes(init)?;
         // Let the task write more than the shim may still have had disk space for.
         wait::until_ok("the task to keep writing", WAIT_TIMEOUT, || {
             ensure!(process::written_bytes(init)? > written + 200, "too few bytes written");

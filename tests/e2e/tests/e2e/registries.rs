@@ -21,9 +21,10 @@ const ONE_NODE: ClusterSize = ClusterSize { schedulers: 1, nodes: 1 };
 fn apply_pulls_once_then_needs_no_registry() -> Result<()> {
     with_cluster("registry", QUORUM, |cluster| {
         let dir = tempfile::tempdir()?;
-        let (plain, private) =
-            (Registry::plain(cluster, dir.path())?, Registry::private(cluster, dir.path())?);
-        let (host, base) = (private.address.to_string(), Layer::shell()?);
+        let plain = Registry::plain(cluster, dir.path())?;
+        let private = Registry::private(cluster, dir.path())?;
+        let host = private.address.to_string();
+        let base = Layer::shell()?;
         plain.put_image("shop:1.0", &[&base, &version_layer("one")?])?;
         let shop = workload("shop", 3, &format!("{host}/shop:1.0"));
         log_in(cluster, &host, dir.path(), &shop)?;
@@ -125,7 +126,8 @@ fn pull_and_push_fail_over_to_another_node() -> Result<()> {
 fn cron_with_pull_always_runs_latest_image() -> Result<()> {
     with_cluster("cron-pull", ONE_NODE, |cluster| {
         let dir = tempfile::tempdir()?;
-        let (registry, base) = (Registry::plain(cluster, dir.path())?, Layer::shell()?);
+        let registry = Registry::plain(cluster, dir.path())?;
+        let base = Layer::shell()?;
         let host = registry.address;
         expect_success(cluster, &format!("registry login {host} --plain-http"), "", &[])?;
         registry.put_image("app:1", &[&base, &version_layer("one")?])?;
@@ -170,7 +172,8 @@ fn pull_from_faulty_registry_retries_or_cleans_up() -> Result<()> {
         let dir = tempfile::tempdir()?;
         let registry = Registry::plain(cluster, dir.path())?;
         let front = RegistryProxy::start(&registry)?;
-        let (host, base) = (front.address, Layer::shell()?);
+        let host = front.address;
+        let base = Layer::shell()?;
         registry.put_image("app:1", &[&base, &version_layer("one")?])?;
         let pull = format!("image pull {host}/app:1");
         expect_failure(cluster, &format!("image pull {}/app:1", registry.address), "", &["--plain-http"])?;
@@ -235,7 +238,8 @@ fn platforms_signatures_and_tool_interop() -> Result<()> {
     with_cluster("image-tools", ClusterSize { schedulers: 1, nodes: 4 }, |cluster| {
         let dir = tempfile::tempdir()?;
         let registry = Registry::plain(cluster, dir.path())?;
-        let (host, base) = (registry.address, Layer::shell()?);
+        let host = registry.address;
+        let base = Layer::shell()?;
         let image = registry.put_image("app:1", &[&base, &version_layer("one")?])?;
         let login = format!("registry login {host} --plain-http -u {USER} --password-stdin");
         expect_success(cluster, &login, PASSWORD, &["did not request authentication"])?;
@@ -263,16 +267,14 @@ fn platforms_signatures_and_tool_interop() -> Result<()> {
 /// Checks that a multi-platform index can be pulled by digest and reaches all nodes, and that an index
 /// without the host's architecture is rejected.
 fn check_platforms(cluster: &Cluster, registry: &Registry, image: &Value) -> Result<()> {
-    let (mut ours, mut foreign) =
-        (image.clone(), registry.put_image("app:other", &[&version_layer("foreign")?])?);
+    let mut ours = image.clone();
+    let mut foreign = registry.put_image("app:other", &[&version_layer("foreign")?])?;
     ours["platform"] = json!({ "os": "linux", "architecture": Platform::host().architecture });
     foreign["platform"] = json!({ "os": "linux", "architecture": "s390x" });
     let index = |all: &[&Value]| json!({ "schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json", "manifests": all });
     registry.put_manifest("app:foreign", &index(&[&foreign]))?;
-    let (both, name) = (
-        registry.put_manifest("app:multi", &index(&[&foreign, &ours]))?,
-        format!("{}/app", registry.address),
-    );
+    let both = registry.put_manifest("app:multi", &index(&[&foreign, &ours]))?;
+    let name = format!("{}/app", registry.address);
     expect_failure(cluster, &format!("image pull {name}:foreign"), "", &["available: linux/s390x"])?;
     expect_success(cluster, &format!("image pull {name}:multi"), "", &[digest(image)?])?;
     expect_success(
@@ -286,7 +288,8 @@ fn check_platforms(cluster: &Cluster, registry: &Registry, image: &Value) -> Res
 
 /// Checks that images round-trip between the cluster and skopeo, buildah and podman.
 fn check_tool_interop(cluster: &Cluster, registry: &Registry, dir: &Path) -> Result<()> {
-    let (host, here) = (registry.address, dir.display());
+    let host = registry.address;
+    let here = dir.display();
     let storage = format!("[storage]\ndriver = 'vfs'\ngraphroot = '{here}/graph'\nrunroot = '{here}/run'\n");
     std::fs::write(dir.join("storage.conf"), storage)?;
     std::fs::create_dir(dir.join("context"))?;
@@ -330,10 +333,8 @@ fn check_signatures(cluster: &Cluster, registry: &Registry, image: &Value, dir: 
         &[],
     )?;
     let critical = json!({ "type": "cosign container image signature", "image": { "docker-manifest-digest": digest(image)? } });
-    let (document, tag) = (
-        json!({ "critical": critical }).to_string(),
-        format!("app:{}.sig", digest(image)?.replace(':', "-")),
-    );
+    let document = json!({ "critical": critical }).to_string();
+    let tag = format!("app:{}.sig", digest(image)?.replace(':', "-"));
     let sign = |key: &str| {
         let signature =
             sh(dir, &format!("printf %s '{document}' | openssl dgst -sha256 -sign {key} | base64 -w0"))?;

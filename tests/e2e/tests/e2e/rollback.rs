@@ -63,7 +63,8 @@ fn source_agent_killed_while_thawing() -> Result<()> {
 fn failed_step_after_commit_is_retried() -> Result<()> {
     with_criu("committed-fails", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "20s"))?;
-        let (mut from, mut to) = (&scene.source, &scene.target);
+        let mut from = &scene.source;
+        let mut to = &scene.target;
         for (is_target, point) in [
             (true, FaultPoint::TargetCommitted),
             (true, FaultPoint::TargetResuming),

@@ -60,8 +60,8 @@ fn wiped_schedulers_keep_containers_and_images() -> Result<()> {
         cluster.import("redis")?;
         cluster.apply(&redis(1, "20s"))?;
         let task = cluster.wait_running("redis-0")?;
-        let (client, processes) =
-            (cluster.start_counter("redis-0", &task.node)?, cluster.processes_of("redis-0")?);
+        let client = cluster.start_counter("redis-0", &task.node)?;
+        let processes = cluster.processes_of("redis-0")?;
         back_up(cluster, "newest")?;
 
         restore(cluster, None)?;

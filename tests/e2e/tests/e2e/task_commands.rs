@@ -60,7 +60,8 @@ struct AttachSession {
 impl AttachSession {
     fn start(cluster: &Cluster, task: &str) -> Result<AttachSession> {
         let size = nix::pty::Winsize { ws_row: 33, ws_col: 111, ws_xpixel: 0, ws_ypixel: 0 };
-        let (terminal, screen) = (nix::pty::openpty(&size, None)?, NamedTempFile::new()?);
+        let terminal = nix::pty::openpty(&size, None)?;
+        let screen = NamedTempFile::new()?;
         let output = || screen.as_file().try_clone().map(OwnedFd::from);
         let mut command = cluster.command(&["attach", task])?;
         let child = command.stdin(terminal.slave).stdout(output()?).stderr(output()?).spawn()?;

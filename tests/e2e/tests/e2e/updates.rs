@@ -134,7 +134,8 @@ fn limits_and_grace_period_update_in_place() -> Result<()> {
         cluster.import("busybox")?;
         let manifest = shell("web", 1, HEALTHY_SCRIPT);
         apply_and_wait(cluster, &manifest)?;
-        let (before, quota) = (cluster.task("web-0")?, cluster.cpu_quota("web-0")?);
+        let before = cluster.task("web-0")?;
+        let quota = cluster.cpu_quota("web-0")?;
         let changed = manifest
             .replace("limits: {", "limits: { cpu: 250m,")
             .replace("terminationGracePeriod: 1s", "terminationGracePeriod: 2s");

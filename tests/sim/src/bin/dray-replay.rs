@@ -54,8 +54,10 @@ fn usage(dir: &Path) -> Result<()> {
                     .for_each(|(sum, figure)| *sum += figure);
             }
             let [unserved, wanted, migrations, tasks, returns, in_use, nodes] = sum;
-            let (unserved, rate) = (100.0 * unserved / wanted, migrations / tasks);
-            let (returns, in_use) = (100.0 * returns / migrations.max(1.0), 100.0 * in_use / nodes);
+            let unserved = 100.0 * unserved / wanted;
+            let rate = migrations / tasks;
+            let returns = 100.0 * returns / migrations.max(1.0);
+            let in_use = 100.0 * in_use / nodes;
             println!(
                 "{kind:<10} {mode:<12} {unserved:>7.3} % {rate:>20.3} {returns:>16.1} % {in_use:>11.0} %"
             );
@@ -99,12 +101,14 @@ fn read_day(file: &Path, kind: &str, peak: f64) -> Result<DayTrace> {
         "google" => (2, 0.004, 0.008, 8),
         _ => (2, 1.0 / 2600.0, 1.0 / 1024.0, 16),
     };
-    let (mut demand, mut requests) = (Vec::new(), Vec::new());
+    let mut demand = Vec::new();
+    let mut requests = Vec::new();
     for task in rows(&text).chunks(lines) {
         let series = |row: &[&str]| {
             row[row.len() - STEPS..].iter().map(|cell| cell.parse()).collect::<Result<Vec<f64>, _>>()
         };
-        let (cpu, memory) = (series(&task[0])?, series(&task[lines - 1])?);
+        let cpu = series(&task[0])?;
+        let memory = series(&task[lines - 1])?;
         let gib = |sample: f64| if lines == 1 { 1.0 } else { sample * per_memory };
         let step =
             |(cpu, memory): (f64, f64)| ((cpu * per_cpu) as f32, (gib(memory) * f64::from(1 << 30)) as u64);
@@ -114,7 +118,8 @@ fn read_day(file: &Path, kind: &str, peak: f64) -> Result<DayTrace> {
     let highest =
         (0..STEPS).map(|step| demand.iter().map(|task| f64::from(task[step].0)).sum()).fold(0.0, f64::max);
     let nodes = (highest / peak / cores as f64).ceil() as usize;
-    let (mut start, mut taken) = (vec![0; demand.len()], vec![0.0_f64; nodes]);
+    let mut start = vec![0; demand.len()];
+    let mut taken = vec![0.0_f64; nodes];
     for task in NumpyRng::default().permutation(demand.len()) {
         start[task] = (0..nodes)
             .min_by(|one, other| taken[*one].total_cmp(&taken[*other]))
@@ -180,7 +185,9 @@ fn fit(mut free: Vec<Size>, tasks: &[Size], waste: fn(Size) -> u64) -> usize {
 /// Places tasks with Dray's planner. Returns how many fit without migrations, how many fit with migrations,
 /// and the number of migrations.
 fn allocate(nodes: &[Size], tasks: &[Size]) -> (usize, usize, usize) {
-    let (mut model, mut first, mut migrations) = (ClusterModel::default(), None, 0);
+    let mut model = ClusterModel::default();
+    let mut first = None;
+    let mut migrations = 0;
     nodes.iter().for_each(|[cpu, mib, gpu]| model.add_node(*cpu, mib << 20, [("gpu".into(), *gpu)].into()));
     for (index, [cpu, mib, gpu]) in tasks.iter().enumerate() {
         let requests = json!({"cpu": format!("{cpu}m"), "memory": (*mib > 0).then(|| format!("{mib}Mi"))});

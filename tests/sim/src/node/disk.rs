@@ -125,8 +125,11 @@ impl Node {
                 outcome: ReplicationOutcome::Stored { at_ms, idle_generation },
             };
             let copies = parts.into_iter().map(stored).collect();
-            let (tasks, migrations, checkpoints) = (vec![], vec![], vec![]);
-            let (all_checkpoints, discarded_volumes) = (false, vec![]);
+            let tasks = vec![];
+            let migrations = vec![];
+            let checkpoints = vec![];
+            let all_checkpoints = false;
+            let discarded_volumes = vec![];
             let report = FromNode::Report {
                 tasks,
                 migrations,

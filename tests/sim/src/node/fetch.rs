@@ -33,7 +33,8 @@ impl Node {
         let incoming = self.assignment.migrations.values().find(|m| is_target_of(m, id));
         match incoming.filter(|migration| !migration.peer_lost || !is_current) {
             Some(migration) => {
-                let (peer, migration) = (number_of(&migration.peer), migration.migration);
+                let peer = number_of(&migration.peer);
+                let migration = migration.migration;
                 peer.map(|peer| {
                     self.send_to_peer(peer, PeerMessage::PageRequest { migration, pages }, fabric)
                 });

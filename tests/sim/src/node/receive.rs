@@ -110,7 +110,8 @@ impl Node {
             m.params.dirty_tracking != DirtyTracking::None && !arrived.round.pages.is_empty()
         });
         let first = round.is_none();
-        let (stream, round) = (arrived.round.stream, round.unwrap_or(0));
+        let stream = arrived.round.stream;
+        let round = round.unwrap_or(0);
         let task = JobKind::Receive(IncomingTransfer { stream, round, arrived: Some(arrived), last: None });
         self.agent.jobs.insert(id.clone(), Job { number, task });
         if first {

@@ -102,7 +102,8 @@ impl Node {
     }
 
     fn send_heartbeat(&mut self, fabric: &mut Fabric) {
-        let (now_ms, local_ms) = (fabric.now_ms, self.clock.local(fabric.now_ms));
+        let now_ms = fabric.now_ms;
+        let local_ms = self.clock.local(fabric.now_ms);
         if let Some(session) = &mut self.agent.session {
             let is_unanswered = !session.beats.is_empty();
             session.sequence += 1;
@@ -130,7 +131,8 @@ impl Node {
             ToNode::Closed => self.agent.session = None,
             ToNode::OnHold => (self.agent.session, self.agent.is_on_hold) = (None, true),
             ToNode::Welcome { heartbeat_ms, lease_ms } => {
-                (session.joined, self.agent.is_on_hold) = (true, false);
+                session.joined = true;
+                self.agent.is_on_hold = false;
                 session.heartbeat_ms = heartbeat_ms;
                 self.lease.duration_ms = lease_ms;
                 self.lease.heard_ms = self.clock.local(fabric.now_ms);
@@ -170,7 +172,8 @@ impl Node {
 
     /// Reports to the scheduler what has changed since the last report.
     pub(super) fn report(&mut self, now: StatusReports, fabric: &mut Fabric) {
-        let (kept, here) = (self.digests(), self.about().peer_address);
+        let kept = self.digests();
+        let here = self.about().peer_address;
         let gone = self.removable_volumes();
         let Some(session) = self.agent.session.as_mut().filter(|session| session.joined) else { return };
         let changed = now.since(&session.sent);

@@ -119,7 +119,8 @@ impl Scheduler {
     }
 
     fn propose_steps(&mut self, fabric: &mut Fabric) {
-        let (local_ms, now_ms) = (self.clock.local(fabric.now_ms), self.now_ms(fabric));
+        let local_ms = self.clock.local(fabric.now_ms);
+        let now_ms = self.now_ms(fabric);
         let (Some(replica), Some(leading)) = (&mut self.replica, &mut self.leading) else { return };
         fabric.wall_ahead_ms = now_ms.saturating_sub(fabric.now_ms);
         let state = replica.state();

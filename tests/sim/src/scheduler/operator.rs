@@ -59,7 +59,8 @@ impl Scheduler {
                 self.id
             )
         });
-        let (address, now_ms) = (self.address(), self.now_ms(fabric));
+        let address = self.address();
+        let now_ms = self.now_ms(fabric);
         let take_over = |replica: &mut RaftReplica| match backup {
             Some(bytes) => replica.restore_backup(Backup::decode(bytes, replica.config())?, address, now_ms),
             None => replica.recover(address, now_ms),

@@ -46,7 +46,8 @@ impl Scheduler {
                 if let Some(op) = held {
                     self.propose(op, Proposer::Nobody, fabric);
                 }
-                let (op, is_admitted) = (Op::RegisterNode { name, info }, self.admits(node, seen, fabric));
+                let op = Op::RegisterNode { name, info };
+                let is_admitted = self.admits(node, seen, fabric);
                 if self.state().is_some_and(|state| state.identity().is_on_hold()) {
                     self.send_to_agent(id, node, ToNode::OnHold, fabric);
                 } else if is_admitted && self.leads() && self.propose(op, Proposer::Hello(id), fabric) {
@@ -98,7 +99,8 @@ impl Scheduler {
         let Some(replica) = self.replica.as_ref().filter(|replica| replica.is_active_leader()) else {
             return false;
         };
-        let (term, contains) = (replica.term(), replica.state().identity().check_contains(seen.as_ref()));
+        let term = replica.term();
+        let contains = replica.state().identity().check_contains(seen.as_ref());
         match contains {
             Ok(()) => self.admission.record_response(term, &name(node)),
             Err(LogMismatch::Behind { seen })
@@ -157,7 +159,8 @@ impl Scheduler {
         let tracker = self.leading.as_mut().and_then(|leading| leading.tracker.as_mut());
         let Some(tracker) = tracker else { return self.close(id, fabric) };
         tracker.registered(&name(node), number, local_ms);
-        let (heartbeat_ms, lease_ms) = (self.timing.heartbeat_ms, self.timing.lease_ms);
+        let heartbeat_ms = self.timing.heartbeat_ms;
+        let lease_ms = self.timing.lease_ms;
         self.send_to_agent(id, node, ToNode::Welcome { heartbeat_ms, lease_ms }, fabric);
         if let (Some(session), Some(replica)) = (self.sessions.get_mut(&id), &self.replica) {
             session.number = Some(number);
@@ -243,7 +246,8 @@ impl Scheduler {
             }
             let next = assignment_with(state, &name, &self.assignments);
             if !is_concerned {
-                let (sent, next) = (without_holders(session.sent.clone()), without_holders(next));
+                let sent = without_holders(session.sent.clone());
+                let next = without_holders(next);
                 let update = diff_to_send(state, &sent, &next);
                 self.missed_update = self.missed_update.take().or_else(|| {
                     update.map(|diff| format!("assignment change was not sent to {name}: {diff:?}"))

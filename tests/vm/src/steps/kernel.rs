@@ -70,7 +70,8 @@ fn check_host_setup(lab: &mut VmTestEnv) -> Result<String> {
 fn link_helper_binaries(lab: &VmTestEnv) -> Result<()> {
     let guest = lab.cluster.guest(1)?;
     for program in lab.tests.iter().filter(|test| test.is_helper) {
-        let (dir, path) = (dir_of(program).display(), program.path.display());
+        let dir = dir_of(program).display();
+        let path = program.path.display();
         guest
             .run(&format!("mkdir -p {dir} && ln -sf {MOUNT}/tests/{} {path}", program.name), SHORT_TIMEOUT)?;
     }
@@ -79,7 +80,8 @@ fn link_helper_binaries(lab: &VmTestEnv) -> Result<()> {
 
 fn kernel_tests(lab: &mut VmTestEnv) -> Result<String> {
     let guest = lab.cluster.guest(1)?;
-    let (mut passed, mut failures) = (0, Vec::new());
+    let mut passed = 0;
+    let mut failures = Vec::new();
     for test in lab.tests.iter().filter(|test| !test.is_helper && test.name != CLUSTER_TESTS) {
         for part in test_commands(lab, &test.name)? {
             // QEMU is slow, so run tests serially and skip performance tests. Also skip the docs test: the VM
@@ -176,7 +178,8 @@ fn end_to_end(lab: &VmTestEnv, variables: &str, tests: &str) -> Result<String> {
 
 /// Recreates cargo's directory layout in the VM, because the test binary looks for the other binaries there.
 fn mirror_build_layout(guest: &Guest, test: &TestBinary, repository: &Path) -> Result<()> {
-    let (deps, repository) = (dir_of(test).display(), repository.display());
+    let deps = dir_of(test).display();
+    let repository = repository.display();
     let script = format!(
         "set -e; mkdir -p {deps} {repository}/tests/e2e; ln -sf {MOUNT}/bin/* {deps}/..
         ln -sfn {MOUNT}/images {repository}/target/images; cp {MOUNT}/tests/{} {}",

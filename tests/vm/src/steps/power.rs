@@ -22,7 +22,8 @@ struct PausePoint {
 
 impl PausePoint {
     fn set(cluster: &VmCluster, node: &str, point: &str) -> Result<PausePoint> {
-        let (guest, file) = (cluster.guest(number_of(node))?, format!("{FAILPOINTS_DIR}/{node}.{point}"));
+        let guest = cluster.guest(number_of(node))?;
+        let file = format!("{FAILPOINTS_DIR}/{node}.{point}");
         guest.run(
             &format!("mkdir -p {FAILPOINTS_DIR} && rm -f {file}.reached && echo pause >{file}"),
             SHORT_TIMEOUT,

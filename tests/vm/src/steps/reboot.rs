@@ -29,10 +29,11 @@ impl Site for VmCluster {
     }
 
     fn script(&self, script: &str, arguments: &[&str]) -> Result<Finish<'_>> {
-        let (guest, unit) =
-            (self.admin()?, format!("script-{}", NEXT_SCRIPT.fetch_add(1, Ordering::Relaxed)));
+        let guest = self.admin()?;
+        let unit = format!("script-{}", NEXT_SCRIPT.fetch_add(1, Ordering::Relaxed));
         let python = shlex::try_join([&["python3", "-u", "-c", script], arguments].concat())?;
-        let (file, is_active) = (format!("/run/{unit}"), format!("systemctl is-active -q {unit}"));
+        let file = format!("/run/{unit}");
+        let is_active = format!("systemctl is-active -q {unit}");
         guest.put(
             &file,
             format!("until [ -e {file}.stop ]; do sleep 2; done | {python} >{file}.out 2>&1").as_bytes(),
@@ -60,7 +61,8 @@ fn reboots_in_turn(lab: &mut VmTestEnv) -> Result<String> {
     }
     let boot_ids = || (1..=3).map(|number| boot_id(cluster, number)).collect::<Result<Vec<_>>>();
     let load = Load { websockets: 1000, transactions_per_second: 2, is_emulated: true };
-    let (before, follow) = (boot_ids()?, "DRAY_CONFIG=/root/dray.yaml clusterctl cluster reboot");
+    let before = boot_ids()?;
+    let follow = "DRAY_CONFIG=/root/dray.yaml clusterctl cluster reboot";
     let report = promise::check(cluster, load, || cluster.admin()?.run(follow, 6 * LONG_TIMEOUT).map(drop))?;
     ensure!(boot_ids()?.iter().all(|id| !before.contains(id)), "a machine hasn't rebooted");
     Ok(report.to_string())
@@ -71,7 +73,8 @@ fn reboots_plainly(lab: &mut VmTestEnv) -> Result<String> {
     let cluster = &lab.cluster;
     let node = cluster.task(TASK)?.node;
     let number = super::number_of(&node);
-    let (before, earlier) = (boot_id(cluster, number)?, cluster.migrations()?.len());
+    let before = boot_id(cluster, number)?;
+    let earlier = cluster.migrations()?.len();
     let reboot = "printf '[maintenance]\\nshutdown_deadline = \"15m\"\\n' >>/etc/dray/node-agent.toml; systemd-run -q --on-active=1 reboot";
     cluster.guest(number)?.run(reboot, SHORT_TIMEOUT)?;
     wait::until("the machine to boot", 2 * LONG_TIMEOUT, || {

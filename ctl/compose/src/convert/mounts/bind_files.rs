@@ -44,7 +44,8 @@ pub(super) fn convert(
     let entry = |path: &str, from: &str, file: &SourceFile| {
         node.with_keys(&[("path", path), (kind.field(), from), ("mode", file.mode())])
     };
-    let (mut entries, mut is_flat) = (Vec::new(), source.is_dir() && inner.is_empty());
+    let mut entries = Vec::new();
+    let mut is_flat = source.is_dir() && inner.is_empty();
     for file in &found {
         let below = file.path.strip_prefix(source).unwrap_or(&file.path).to_string_lossy();
         let target = normalize_path(&Path::new(mount.target).join(&*below));
@@ -87,7 +88,8 @@ fn small_files(source: &Path, node: &Node) -> Result<Vec<SourceFile>> {
 
 /// Lists the files under a path, sorted by name. Stops once more than `FILES_MAX` are found.
 fn list(source: &Path) -> io::Result<Vec<SourceFile>> {
-    let (mut found, mut left) = (Vec::new(), vec![source.to_owned()]);
+    let mut found = Vec::new();
+    let mut left = vec![source.to_owned()];
     let real = source.canonicalize()?;
     while let Some(path) = left.pop().filter(|_| found.len() <= FILES_MAX) {
         let metadata = fs::metadata(&path)?;

@@ -51,7 +51,8 @@ fn migration_and_sidecar_restart_never_overlap() {
 
 #[test]
 fn sidecar_restart_is_canceled_before_removal() {
-    let (mut node, nothing) = (needing(SidecarNeed::StartAt(0)), assignment(&[], &[]));
+    let mut node = needing(SidecarNeed::StartAt(0));
+    let nothing = assignment(&[], &[]);
     node.step(&running());
     assert_eq!(node.step(&nothing), [InstanceAction::Cancel]);
     assert_eq!(node.step(&nothing), []);

@@ -123,7 +123,8 @@ fn add_paths(entries: &mut Vec<Vec<u8>>) -> io::Result<()> {
 
         id += 1;
         terminal.named = Some(id);
-        let (flags, owner) = (terminal.flags, terminal.owner.clone());
+        let flags = terminal.flags;
+        let owner = terminal.owner.clone();
         let named = NamedFile { id, flags, position: 0, owner, path: b"/dev/tty".to_vec() };
         entries[at] = file.encode_to_vec();
         entries.push(File { kind: NAMED, id, named: Some(named), terminal: None }.encode_to_vec());

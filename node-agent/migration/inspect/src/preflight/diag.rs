@@ -311,7 +311,8 @@ fn read_u32(bytes: &[u8], at: usize) -> u32 {
 }
 
 fn unix_socket(message: &[u8]) -> Option<(u64, UnixSocket)> {
-    let (mut socket, mut closed) = (UnixSocket::default(), false);
+    let mut socket = UnixSocket::default();
+    let mut closed = false;
     for (kind, body) in attributes(message.get(UNIX_MESSAGE_BYTES..)?) {
         match kind {
             UNIX_PEER => socket.peer = Some(read_u32(body, 0).into()),
@@ -354,7 +355,9 @@ fn add_unix(messages: &Bodies, found: &mut PendingSockets) {
 }
 
 fn add_inet(message: &[u8], found: &mut PendingSockets) {
-    let (state, retransmitted, waiting) = (message[1], message[3], read_u32(message, RECV_QUEUE_OFFSET));
+    let state = message[1];
+    let retransmitted = message[3];
+    let waiting = read_u32(message, RECV_QUEUE_OFFSET);
     match (state, waiting) {
         (LISTEN, 0) => {}
         (LISTEN, connections) => found.waiting.push(AcceptQueue {

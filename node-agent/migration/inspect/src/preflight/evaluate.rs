@@ -311,7 +311,8 @@ fn outside_peer(
 
 fn not_accepted(process: &ProcessFacts, fd: &Descriptor, facts: &ContainerFacts) -> Option<Blocker> {
     let waiting = facts.waiting.iter().find(|waiting| waiting.inode == fd.file.1)?;
-    let (address, connections) = (waiting.address, waiting.connections);
+    let address = waiting.address;
+    let connections = waiting.connections;
     Some(Blocker::NotAccepted { process: process.name.clone(), address, connections })
 }
 

@@ -64,7 +64,9 @@ pub(super) fn check(
     security: &RestoreSecurityContext,
     tree: &MountTree,
 ) -> Result<(), ImageValidationError> {
-    let (mut named, mut sockets, mut memfds) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
+    let mut named = BTreeMap::new();
+    let mut sockets = BTreeSet::new();
+    let mut memfds = Vec::new();
     let may_be_raw = security.capabilities & u64::from(NET_RAW) != 0;
     for file in images.read("files")?.entries() {
         let file = file?;
@@ -163,7 +165,8 @@ fn check_deleted(
     named: &mut BTreeMap<u32, NamedFile>,
     tree: &MountTree,
 ) -> Result<(), ImageValidationError> {
-    let (id, remap_id) = (entry.number(DELETED_FILE)?, entry.number(DELETED_REMAP_ID)?);
+    let id = entry.number(DELETED_FILE)?;
+    let remap_id = entry.number(DELETED_REMAP_ID)?;
     let get = |id| named.get(&id).ok_or(MalformedMessage::Field(DELETED_FILE));
     let NamedFile { path, mount, .. } = get(id)?;
     let found = match entry.number(DELETED_KIND)? {

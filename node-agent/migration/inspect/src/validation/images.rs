@@ -135,7 +135,8 @@ fn magic_bytes(name: &str) -> usize {
 fn only_set_ids(cgroups: &RawMessage<'_>) -> Result<RawMessage<'static>, MalformedMessage> {
     const SETS: u32 = 1;
     const SET_NUMBER: u32 = 1;
-    let (mut sets, mut emptied) = (Vec::new(), RawMessage::default());
+    let mut sets = Vec::new();
+    let mut emptied = RawMessage::default();
     for set in cgroups.messages(SETS) {
         let mut empty = RawMessage::default();
         empty.set_numbers(SET_NUMBER, [set?.number(SET_NUMBER)?]);

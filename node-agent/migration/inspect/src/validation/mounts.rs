@@ -180,7 +180,8 @@ fn is_fresh_instance(
 
 /// Returns whether the mount at `point` is a bind mount of that same path in its parent mount.
 fn is_bound_to_itself(table: &MountTable<'_>, point: &Path) -> Result<bool, MalformedMessage> {
-    let (entry, (parent, within)) = (&table[point], parent(table, point)?);
+    let entry = &table[point];
+    let (parent, within) = parent(table, point)?;
     let kind = parent.number(KIND)?;
     Ok(!entry.has(KEY)
         && !parent.has(KEY)

@@ -52,8 +52,10 @@ pub(super) fn validate(
     processes: &[DumpedProcess],
 ) -> Result<u32, ImageValidationError> {
     let (first, others) = processes.split_first().ok_or(MalformedMessage::Corrupt)?;
-    let (inventory, own) = (images.read("inventory")?, images.read(&format!("ids-{}", first.pid))?);
-    let (inventory, own) = (inventory.first()?, own.first()?);
+    let inventory = images.read("inventory")?;
+    let own = images.read(&format!("ids-{}", first.pid))?;
+    let inventory = inventory.first()?;
+    let own = own.first()?;
     check_inventory(&inventory)?;
     check_own_namespaces(&own, &inventory.message(INVENTORY_IDS)?, shares)?;
     // CRIU creates a PID namespace only for PID 1, and joins an existing one if there is a `pidns` image for

@@ -95,8 +95,9 @@ impl MountTree {
     /// symlink must lead to a directory owned by that user.
     pub(super) fn check_socket(&self, path: &Path, root: u32) -> Result<(), ImageValidationError> {
         let names = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<OsString>>();
-        let (mut left, mut dir, mut symlink_owners) =
-            (names(path.parent().unwrap_or(path)), PathBuf::new(), Vec::new());
+        let mut left = names(path.parent().unwrap_or(path));
+        let mut dir = PathBuf::new();
+        let mut symlink_owners = Vec::new();
         while let Some(name) = left.pop() {
             match name.as_bytes() {
                 b"." => {}

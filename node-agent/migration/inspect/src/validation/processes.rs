@@ -70,10 +70,12 @@ pub(super) fn validate(
     images: &mut ImageDir<'_>,
     security: &RestoreSecurityContext,
 ) -> Result<Vec<DumpedProcess>, ImageValidationError> {
-    let (mut processes, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut processes = Vec::new();
+    let mut seen = BTreeSet::new();
     for entry in images.read("pstree")?.entries() {
         let entry = entry?;
-        let (pid, numbers) = (entry.number(TREE_PID)?, entry.numbers(TREE_THREADS)?);
+        let pid = entry.number(TREE_PID)?;
+        let numbers = entry.numbers(TREE_THREADS)?;
         let mut threads = Vec::from_iter(validate_thread(images, security, pid, pid)?);
         // A zombie's thread list contains no meaningful TID.
         let numbers = if threads.is_empty() { vec![pid] } else { numbers };
@@ -109,8 +111,8 @@ fn validate_thread(
     let instruction_pointer =
         core.message(CORE_REGISTERS)?.message(REGISTERS_GENERAL)?.long(GENERAL_INSTRUCTION_POINTER)?;
     let thread = core.message(CORE_THREAD)?;
-    let (seccomp_mode, first_filter) =
-        (thread.number(THREAD_SECCOMP_MODE)?, thread.number(THREAD_SECCOMP_FILTER)?);
+    let seccomp_mode = thread.number(THREAD_SECCOMP_MODE)?;
+    let first_filter = thread.number(THREAD_SECCOMP_FILTER)?;
     // CRIU registers the area while the thread has all capabilities and no filter.
     let rseq =
         thread.messages(THREAD_RSEQ).try_fold(0, |all, area| area?.long(RSEQ_ADDRESS).map(|at| all | at))?;
@@ -151,7 +153,8 @@ fn check_task(
     // CRIU raises its own `RLIMIT_NOFILE`, and its children inherit that limit.
     let limits = task.message(TASK_LIMITS)?;
     let limit = limits.messages(LIMITS_EACH).nth(libc::RLIMIT_NOFILE as usize);
-    let (most, granted) = (limit.map_or(Ok(u64::MAX), |limit| limit?.long(LIMIT_HARD))?, security.open_files);
+    let most = limit.map_or(Ok(u64::MAX), |limit| limit?.long(LIMIT_HARD))?;
+    let granted = security.open_files;
     require!(
         most <= granted,
         "open file limit {most} of process {pid} exceeds the container's limit of {granted}"

@@ -127,7 +127,8 @@ mod tests {
             first_filter,
             instruction_pointer: 0,
         };
-        let (filters, is_unused) = (threads.iter().map(filter).collect(), vec![true; threads.len()]);
+        let filters = threads.iter().map(filter).collect();
+        let is_unused = vec![true; threads.len()];
         let process = DumpedProcess { pid: 1, threads: threads.iter().zip(0..).map(thread).collect() };
         FilterChains { filters, is_unused, required: &["ours".into()] }.ensure_process(&process).is_ok()
     }

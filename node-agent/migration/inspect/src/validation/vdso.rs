@@ -85,11 +85,14 @@ fn read(
     bytes: u64,
 ) -> Result<Option<Vec<u8>>, ImageValidationError> {
     let pagemap = images.read(&format!("pagemap-{pid}"))?;
-    let (end, mut before, mut within) = (start.saturating_add(bytes), 0_u64, 0_u64);
+    let end = start.saturating_add(bytes);
+    let mut before = 0_u64;
+    let mut within = 0_u64;
     for run in pagemap.entries().skip(1) {
         let run = run?;
         if run.number(RUN_FLAGS)? & IS_PRESENT != 0 {
-            let (from, pages) = (run.long(RUN_START)?, run.long(RUN_COUNT)?.max(run.long(RUN_OLD_COUNT)?));
+            let from = run.long(RUN_START)?;
+            let pages = run.long(RUN_COUNT)?.max(run.long(RUN_OLD_COUNT)?);
             let to = from.saturating_add(pages.saturating_mul(PAGE_BYTES));
             before = before.saturating_add(to.min(start).saturating_sub(from));
             within = within.saturating_add(to.min(end).saturating_sub(from.max(start)));
@@ -114,7 +117,8 @@ fn symbols_in_bounds(vdso: &[u8]) -> Option<bool> {
     let header = vdso.get(..64).filter(|header| header.starts_with(b"\x7fELF\x02"))?;
     let segments = vdso.get(number(&header[32..40])..)?.chunks_exact(56).take(number(&header[56..58]));
     let segment = |kind: u32| only(segments.clone().filter(|one| one[..4] == kind.to_le_bytes()));
-    let (loaded_at, dynamic) = (&segment(libc::PT_LOAD)?[16..24], &segment(libc::PT_DYNAMIC)?[8..16]);
+    let loaded_at = &segment(libc::PT_LOAD)?[16..24];
+    let dynamic = &segment(libc::PT_DYNAMIC)?[8..16];
     let tags = vdso.get(number(dynamic)..)?.chunks_exact(16).take_while(|tag| number(&tag[..8]) != 0);
     let table = |kind| vdso.get(number(&only(tags.clone().filter(|tag| number(&tag[..8]) == kind))?[8..])..);
     let strings = table(STRINGS)?;

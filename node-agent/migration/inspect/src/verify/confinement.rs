@@ -27,7 +27,8 @@ pub(super) fn find_violation(
     mounts: &[MountSource],
 ) -> io::Result<Option<String>> {
     let init = ProcDir::of(container.init)?;
-    let (own, ours) = (namespaces(&init)?, namespaces(&ProcDir::of(std::process::id().cast_signed())?)?);
+    let own = namespaces(&init)?;
+    let ours = namespaces(&ProcDir::of(std::process::id().cast_signed())?)?;
     if let Some(shared) = own.iter().find(|namespace| ours.contains(namespace)) {
         return Ok(Some(format!("the container is in the host namespace {shared}")));
     }

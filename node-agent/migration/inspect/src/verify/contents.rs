@@ -96,7 +96,8 @@ pub fn has_contents(images: &Path) -> bool {
 
 impl ChecksumPass<'_> {
     fn memory(&mut self, process: Process) -> io::Result<()> {
-        let (name, pid) = (format!("the memory of process {}", process.id), process.pid);
+        let name = format!("the memory of process {}", process.id);
+        let pid = process.pid;
         self.contents.sums.add_item(&name, String::new())?;
         let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
         let mut pages = Ranges::new();
@@ -187,12 +188,15 @@ impl Mapping<'_> {
 /// checksummed. Reading the holes of a memfd or tmpfs file would allocate them, which can exceed the task's
 /// memory limit. A mapping may also extend terabytes past the end of its file.
 fn add_file_data(pid: i32, mapping: &Mapping<'_>, pages: &mut Ranges) -> io::Result<()> {
-    let (span, offset, path) = (mapping.line.span, mapping.line.offset, mapping.file_path(pid));
+    let span = mapping.line.span;
+    let offset = mapping.line.offset;
+    let path = mapping.file_path(pid);
     if !fs::metadata(&path)?.is_file() {
         return Ok(());
     }
     for_each_extent(&File::open(path)?, offset..offset.saturating_add(span.bytes()), |data| {
-        let (start, end) = (data.start - offset, data.end.next_multiple_of(PAGE_BYTES) - offset);
+        let start = data.start - offset;
+        let end = data.end.next_multiple_of(PAGE_BYTES) - offset;
         pages.insert(Span { start: span.start + start, end: span.start + end });
         Ok(())
     })

@@ -37,7 +37,8 @@ pub(super) fn reopen(had: &Snapshot, container: &Container) {
 
 fn replace(container: &Container, subject: FactSubject, fd: i32) -> io::Result<()> {
     let old = container.fetch(subject)?;
-    let (flags, was) = (fcntl_getfl(&old)?, fstat(&old)?);
+    let flags = fcntl_getfl(&old)?;
+    let was = fstat(&old)?;
     let has_ended = events(old.as_fd(), PollFlags::HUP, Duration::ZERO)?.contains(PollFlags::HUP);
     if !has_ended || flags.contains(OFlags::ASYNC) {
         return Ok(());

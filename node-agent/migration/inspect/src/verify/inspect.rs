@@ -66,7 +66,8 @@ pub(super) fn expected_fds(had: &Snapshot, container: &Container) -> ProcessFds 
 
 impl Inspection {
     pub(super) fn mappings(container: &Container) -> io::Result<Self> {
-        let (mut inspection, files) = (Self::default(), mappings::FileNameCache::default());
+        let mut inspection = Self::default();
+        let files = mappings::FileNameCache::default();
         inspect_each(container, &container.processes, &mut inspection.snapshot, |&process, into| {
             mappings::record(container, process, &files, into)
         })?;

@@ -256,7 +256,8 @@ pub(super) fn reapply(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
     let mut all = all_groups();
     let found =
         all.find_map(|group| Some((group.level, *group.options.iter().find(|spec| spec.0 == fact.name)?)));
-    let ((level, spec), wanted) = (found.ok_or_else(|| fact.malformed())?, fact.list::<i32>()?);
+    let (level, spec) = found.ok_or_else(|| fact.malformed())?;
+    let wanted = fact.list::<i32>()?;
     if PRIVILEGED.contains(&fact.name) || read(fd, level, spec)? == wanted {
         return Ok(());
     }
@@ -292,7 +293,8 @@ mod tests {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
         for family in [AddressFamily::UNIX, AddressFamily::INET, AddressFamily::INET6] {
             for kind in [SocketType::STREAM, SocketType::DGRAM] {
-                let (fd, mut noted) = (socket(family, kind, None).unwrap(), Snapshot::default());
+                let fd = socket(family, kind, None).unwrap();
+                let mut noted = Snapshot::default();
                 record(&Socket::of(fd.as_fd()).unwrap(), FactSubject::Container, Side::Source, &mut noted);
                 let always = ["IP_MULTICAST_ALL", "SO_SNDBUF", "SO_RCVBUF", "SO_REUSEPORT", "SO_BUF_LOCK"];
                 assert!(noted.facts(Row::SocketOptions).all(|fact| always.contains(&fact.name)), "{noted:?}");

@@ -85,7 +85,8 @@ pub(super) fn restore_peer_credentials(
 ) -> io::Result<()> {
     let mut overrides = None;
     for fact in had.facts(Row::Peers).filter(|fact| fact.name == PEER) {
-        let (socket, peer) = (container.fetch(fact.subject)?, fact.numbers()?);
+        let socket = container.fetch(fact.subject)?;
+        let peer = fact.numbers()?;
         if credentials(socket.as_fd(), container)? != Some(peer) {
             let map = overrides.take().map_or_else(|| install(cgroups), Ok)?;
             bpf::store(overrides.insert(map).as_fd(), socket.as_fd(), &peer)?;
@@ -121,7 +122,8 @@ fn install(cgroups: &[PathBuf]) -> io::Result<OwnedFd> {
             "restoring Unix socket peer credentials requires cgroup v2, which is not mounted on this node",
         )
     };
-    let (cgroup, overrides) = (File::open(unified.ok_or_else(lacking)?)?, bpf::socket_storage()?);
+    let cgroup = File::open(unified.ok_or_else(lacking)?)?;
+    let overrides = bpf::socket_storage()?;
     bpf::attach_getsockopt_hook(cgroup.as_fd(), &program(overrides.as_raw_fd()))?;
     Ok(overrides)
 }

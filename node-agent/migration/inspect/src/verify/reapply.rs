@@ -211,7 +211,8 @@ fn restore_dev_symlink(init: i32, fact: &Fact<'_>) -> io::Result<()> {
     }
     symlinkat(target, &dev, name)?;
     let owner = fstat(&dev)?;
-    let (user, group) = (Uid::from_raw(owner.st_uid), Gid::from_raw(owner.st_gid));
+    let user = Uid::from_raw(owner.st_uid);
+    let group = Gid::from_raw(owner.st_gid);
     Ok(chownat(&dev, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?)
 }
 

@@ -102,7 +102,8 @@ impl Snapshot {
     pub(super) fn missing_from<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Difference<'a>> {
         let both = self.0.iter().map(|(key, had)| (*key, had, other.0.get(key).map_or("", String::as_str)));
         both.filter(|(_, had, has)| had != has).flat_map(|((row, subject), had, has)| {
-            let (had, has): (BTreeSet<_>, BTreeSet<_>) = (pairs(had).collect(), pairs(has).collect());
+            let had: BTreeSet<_> = pairs(had).collect();
+            let has: BTreeSet<_> = pairs(has).collect();
             let instead: BTreeMap<&str, &str> = has.difference(&had).copied().collect();
             let lost = had.difference(&has);
             lost.map(|&(name, was)| Difference { row, subject, name, was, is: instead.get(name).copied() })
@@ -251,8 +252,10 @@ mod tests {
 
     #[test]
     fn timeout_may_round_up_by_one_tick() {
-        let (row, subject, name, was) =
-            (Row::SocketOptions, FactSubject::Container, "SO_RCVTIMEO", "0 0 999000 0");
+        let row = Row::SocketOptions;
+        let subject = FactSubject::Container;
+        let name = "SO_RCVTIMEO";
+        let was = "0 0 999000 0";
         let afterwards = [Some("1 0 0 0"), Some("1 0 9000 0"), Some("0 0 996000 0"), None];
         let is_rounding = |is| Difference { row, subject, name, was, is }.is_rounding();
         assert_eq!(afterwards.map(is_rounding), [true, false, false, false]);

@@ -100,7 +100,8 @@ mod tests {
     fn compatibility_doc_is_up_to_date() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/compatibility.md");
         let page = std::fs::read_to_string(path).unwrap();
-        let (before, after) = (page.split_once(BEGIN).unwrap().0, page.split_once(END).unwrap().1);
+        let before = page.split_once(BEGIN).unwrap().0;
+        let after = page.split_once(END).unwrap().1;
         let wanted = format!("{before}{BEGIN}\n{}\n{END}{after}", markdown());
         if std::env::var_os("UPDATE_DOCS").is_some() {
             return std::fs::write(path, wanted).unwrap();

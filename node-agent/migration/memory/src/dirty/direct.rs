@@ -138,7 +138,8 @@ mod tests {
 
     #[test]
     fn dirty_pages_are_rechecked_until_reads_complete() {
-        let (mut recent, started) = (RecentlyDirty::default(), Instant::now());
+        let mut recent = RecentlyDirty::default();
+        let started = Instant::now();
         assert_eq!(recent.pages_to_recheck(started), Ranges::new());
         let mut found = |at, number| recent.record(started + Duration::from_millis(at), page(number));
         found(0, 1);

@@ -64,7 +64,9 @@ impl FileChecksums {
 
     /// Forgets the file's holes. Returns its other pages, also split into chunks.
     fn find_data(&mut self, file: &File, pages: usize) -> io::Result<(Ranges, Vec<Range<usize>>)> {
-        let (mut present, mut chunks, mut behind) = (Ranges::new(), Vec::new(), 0);
+        let mut present = Ranges::new();
+        let mut chunks = Vec::new();
+        let mut behind = 0;
         while let Some(data) = next_data(file, behind..pages)? {
             self.clear(behind..data.start);
             chunks.extend(chunks_of(data.clone()));
@@ -92,7 +94,8 @@ impl FileChecksums {
         mapped: Option<&MappedFile>,
         chunks: &[Range<usize>],
     ) -> io::Result<Ranges> {
-        let (mut written, mut buffer) = (Ranges::new(), Vec::new());
+        let mut written = Ranges::new();
+        let mut buffer = Vec::new();
         for chunk in chunks {
             let mut compare = |content: &[u8]| {
                 let pages = chunk.clone().zip(content.chunks_exact(PAGE));

@@ -189,7 +189,8 @@ fn huge_pool_bytes() -> u64 {
 impl Memfd {
     /// Returns `None` for a binary or a script: a restore reopens the memfd, after which it couldn't be executed.
     fn at(path: PathBuf, mounts: &MountPoints) -> Option<Memfd> {
-        let ((file, origin), mut magic) = (open(&path, |file, pinned| origin(file, pinned, mounts))?, [0; 4]);
+        let (file, origin) = open(&path, |file, pinned| origin(file, pinned, mounts))?;
+        let mut magic = [0; 4];
         file.read_exact_at(&mut magic, 0)
             .ok()
             .filter(|()| magic != *b"\x7fELF" && !magic.starts_with(b"#!/"))?;

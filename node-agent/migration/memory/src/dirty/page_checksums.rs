@@ -88,7 +88,8 @@ mod tests {
         let offset = begin - memory.as_ptr().addr();
         let here = |number: usize| page((begin / PAGE + number) as u64);
         let all = here(0).union(&here(1)).union(&here(2));
-        let (mut sums, own) = (PageChecksums::default(), std::process::id().cast_signed());
+        let mut sums = PageChecksums::default();
+        let own = std::process::id().cast_signed();
         memory[offset] = 1;
         memory[offset + PAGE] = 2;
         assert_eq!(sums.changed(own, &all), all, "the target has no pages yet");

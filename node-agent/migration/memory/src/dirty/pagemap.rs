@@ -151,7 +151,8 @@ impl Pagemap {
             return_mask: category::WRITTEN,
             ..present_pages()
         };
-        let (mut present, mut written) = (Ranges::new(), Ranges::new());
+        let mut present = Ranges::new();
+        let mut written = Ranges::new();
         let done = scan.for_each(&self.file, span, &mut self.regions, |region| {
             present.insert(region.span());
             if region.categories & category::WRITTEN != 0 {

@@ -82,7 +82,8 @@ pub(super) fn is_alone_in_memory(pid: i32) -> io::Result<bool> {
 /// Binary-searches `ordered` for the address space of `pid`, like `slice::binary_search`. Returns `None` if a
 /// comparison fails.
 fn search(ordered: &[i32], pid: i32) -> Option<Result<usize, usize>> {
-    let (mut from, mut to) = (0, ordered.len());
+    let mut from = 0;
+    let mut to = ordered.len();
     while from < to {
         let middle = usize::midpoint(from, to);
         match compare_memory(ordered[middle], pid).ok()? {

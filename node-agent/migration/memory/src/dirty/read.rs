@@ -108,7 +108,9 @@ pub fn read_file_pages<E>(
     pages: &Ranges,
     sink: &mut dyn FnMut(PageBatch<'_>) -> Result<(), E>,
 ) -> Result<PageReadOutcome, PageReadError<E>> {
-    let (mut read, mut buffer, none) = (PageReadOutcome::default(), buffer_for(pages), Ranges::new());
+    let mut read = PageReadOutcome::default();
+    let mut buffer = buffer_for(pages);
+    let none = Ranges::new();
     for piece in pages.iter().flat_map(pieces) {
         read_padded(file, &mut buffer[..size(piece.bytes())], piece.start).map_err(PageReadError::Memfd)?;
         read.deliver(piece, &buffer, (&none, &none), sink)?;

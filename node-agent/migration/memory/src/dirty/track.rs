@@ -116,7 +116,8 @@ impl DirtyPageTracker {
         self.exited.clear();
         for found in &mut scan.processes {
             if let Some(tracked) = self.tracked.get_mut(&found.pid) {
-                (tracked.is_reported, tracked.pending_dirty) = (true, Ranges::new());
+                tracked.is_reported = true;
+                tracked.pending_dirty = Ranges::new();
                 let unmarked = std::mem::take(&mut tracked.unmarked).intersect(&found.present);
                 let changed = tracked.sums.changed(found.pid, &unmarked.subtract(&found.written));
                 found.written = found.written.union(&changed);
@@ -199,7 +200,9 @@ impl DirtyPageTracker {
         if !frozen && may_have_pinned_pages(pid) {
             tracked.recent.record(Instant::now(), found.written);
         }
-        let (process, mappings, present) = (identity.process, found.mappings, found.present);
+        let process = identity.process;
+        let mappings = found.mappings;
+        let present = found.present;
         Ok(Some((tracked, ProcessScan { process, pid, fresh, mappings, present, written })))
     }
 }

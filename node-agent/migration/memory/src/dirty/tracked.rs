@@ -61,7 +61,8 @@ impl TrackedProcess {
     /// detect changes.
     pub(super) fn record_sent(&mut self, batch: PageBatch<'_>) {
         // A batch may start in anonymous memory and continue into a file mapping.
-        let (all, files) = (!self.recent.is_empty(), &self.files);
+        let all = !self.recent.is_empty();
+        let files = &self.files;
         self.sums.record_sent(batch.pages().filter(|(address, _)| all || files.contains(*address)));
     }
 
@@ -132,7 +133,8 @@ impl TrackedProcess {
     }
 
     fn read_soft_dirty(&mut self, pid: i32, mappings: &[Span]) -> io::Result<ScannedPages> {
-        let (mut found, mut frames) = (ScannedPages::default(), PageFrames::default());
+        let mut found = ScannedPages::default();
+        let mut frames = PageFrames::default();
         let mut before = self.frames.lookup();
         let pagemap = Pagemap::open(pid)?;
         for &span in mappings {

@@ -63,7 +63,8 @@ pub(super) fn read_excluding(
         let within = |address: u64| {
             usize::try_from(address / PAGE_BYTES * ENTRY_BYTES - offset).map_err(io::Error::other)
         };
-        let (from, to) = (within(gap.start)?, within(gap.end)?);
+        let from = within(gap.start)?;
+        let to = within(gap.end)?;
         read(offset + from as u64, &mut entries[from..to])?;
     }
     Ok(entries)

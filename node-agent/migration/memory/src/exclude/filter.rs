@@ -79,7 +79,8 @@ impl Instruction {
             Self::SkipUnlessEqual(value, skip) => (0x15, skip, value),
             Self::Return(action) => (0x06, 0, action),
         };
-        let ([c0, c1], [k0, k1, k2, k3]) = (code.to_ne_bytes(), operand.to_ne_bytes());
+        let [c0, c1] = code.to_ne_bytes();
+        let [k0, k1, k2, k3] = operand.to_ne_bytes();
         [c0, c1, 0, skip, k0, k1, k2, k3]
     }
 }

@@ -39,7 +39,8 @@ pub fn exclude_memory(
     // Without `CONFIG_FANOTIFY_ACCESS_PERMISSIONS`, the gate cannot block CRIU, which then dumps the memory
     // too. That is slow but harmless.
     let Ok(mut gate) = Gate::create(images) else { return Ok(active) };
-    let (session, criu) = (InjectionSession::open(criu)?, SupervisedCriu::new(criu)?);
+    let session = InjectionSession::open(criu)?;
+    let criu = SupervisedCriu::new(criu)?;
     let active_flag = Arc::clone(&active);
     let run = move || {
         raise_priority(THIS_THREAD);

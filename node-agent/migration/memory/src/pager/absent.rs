@@ -115,7 +115,8 @@ impl AbsentPages {
 
     /// Forgets all outstanding page requests, after the connection to the node agent was lost.
     pub(super) fn forget_requests(&mut self) {
-        (self.requested, self.urgent) = (Ranges::new(), Ranges::new());
+        self.requested = Ranges::new();
+        self.urgent = Ranges::new();
     }
 
     /// Records the arrival of a process's pages from the source node. Returns those that were still missing,

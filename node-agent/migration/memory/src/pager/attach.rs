@@ -130,7 +130,8 @@ impl RestoredProcess {
         excluded: &Ranges,
         stored: &Extents,
     ) -> Result<(Ranges, Ranges), AttachError> {
-        let (mut ours, mut others) = (Ranges::new(), Ranges::new());
+        let mut ours = Ranges::new();
+        let mut others = Ranges::new();
         for span in excluded.iter().filter(|span| stored.within(*span).next().is_some()) {
             match uffd.register(span) {
                 Ok(()) => ours.insert(span),

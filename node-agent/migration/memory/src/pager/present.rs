@@ -33,7 +33,8 @@ impl Presence {
     }
 
     fn scan(&self, span: Span, found: &mut Ranges) -> io::Result<()> {
-        let (there, unwanted) = (category::PRESENT | category::SWAPPED, supported_guard_category());
+        let there = category::PRESENT | category::SWAPPED;
+        let unwanted = supported_guard_category();
         let scan = PagemapScan {
             category_inverted: unwanted,
             category_mask: unwanted,
@@ -66,7 +67,8 @@ mod tests {
         let (start, end) = maps.lines().find(|line| line.contains(" r-xp ")).unwrap().split_at(12);
         let start = u64::from_str_radix(start, 16).unwrap();
         let end = u64::from_str_radix(end[1..].split(' ').next().unwrap(), 16).unwrap();
-        let (mut scanned, mut read) = (Ranges::new(), Ranges::new());
+        let mut scanned = Ranges::new();
+        let mut read = Ranges::new();
         // Code pages that have been executed stay present.
         let span = Span { start, end };
         presence.read(span, &mut read).unwrap();

@@ -141,7 +141,8 @@ impl<'a> FaultServer<'a> {
 
     /// Copies pages into the restored processes until none is missing or all processes have exited.
     pub(super) fn run(&mut self) -> Result<PagerStats, ServeError> {
-        let (mut pause, started) = (PollTimeout::None, Instant::now());
+        let mut pause = PollTimeout::None;
+        let started = Instant::now();
         loop {
             self.clients.retain(|client| !client.gone && !client.space.is_filled());
             if self.clients.is_empty() || (pause != PollTimeout::None && self.all_exited()) {

@@ -133,7 +133,8 @@ impl PagerConnection {
             return Ok(None);
         };
         let [kind, process, start, end] = numbers(header);
-        let (process, pages) = (number(process)?, Span { start, end });
+        let process = number(process)?;
+        let pages = Span { start, end };
         match kind {
             0 if pages.bytes() == bytes.len() as u64 => {
                 Ok(Some(PageResponse::Pages { process, address: start, bytes }))

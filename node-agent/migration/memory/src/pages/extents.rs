@@ -85,7 +85,8 @@ impl Extents {
             && before.end == span.start
             && before.offset + (span.start - start) == offset
         {
-            (span.start, offset) = (*start, before.offset);
+            span.start = *start;
+            offset = before.offset;
         }
         self.0.insert(span.start, Tail { end: span.end, offset });
     }
@@ -146,7 +147,8 @@ mod tests {
             assert!(pair[0].span.end <= pair[1].span.start && !joined, "{pair:?}");
         }
         let pages = |extent: &Extent| {
-            let (first, at) = (extent.span.start / PAGE_BYTES, extent.offset / PAGE_BYTES);
+            let first = extent.span.start / PAGE_BYTES;
+            let at = extent.offset / PAGE_BYTES;
             (0..extent.span.bytes() / PAGE_BYTES).map(move |page| (first + page, at + page))
         };
         all.iter().flat_map(pages).collect()

@@ -153,7 +153,9 @@ fn decode(bytes: &[u8]) -> Result<(u64, BTreeMap<u32, ProcessPages>), &'static s
     let mut processes = BTreeMap::new();
     for _ in 0..next()? {
         let process = u32::try_from(next()?).map_err(|_| "PID out of range")?;
-        let (spans, missing, extents) = (next()?, next()?, next()?);
+        let spans = next()?;
+        let missing = next()?;
+        let extents = next()?;
         let mut taken = ProcessPages::default();
         for _ in 0..spans {
             taken.excluded.insert(span(next()?, next()?)?);
@@ -212,7 +214,8 @@ mod tests {
             assert!(decode(&bytes(&numbers[..cut])).is_err(), "cut at {cut}");
         }
         assert!(decode(&bytes(&[numbers.as_slice(), &[0]].concat())).is_err());
-        let (mut unaligned, mut reversed) = (numbers.clone(), numbers.clone());
+        let mut unaligned = numbers.clone();
+        let mut reversed = numbers.clone();
         unaligned[7] += 1;
         reversed.swap(11, 12);
         assert!(decode(&bytes(&unaligned)).is_err() && decode(&bytes(&reversed)).is_err());

@@ -52,7 +52,8 @@ impl SlotAllocator {
             && before + length == offset
         {
             self.free.remove(&before);
-            (offset, bytes) = (before, bytes + length);
+            offset = before;
+            bytes = bytes + length;
         }
         if let Some(length) = self.free.remove(&(offset + bytes)) {
             bytes += length;

@@ -25,7 +25,8 @@ enum CodeRange {
 pub(super) fn find_instruction(pid: i32, memory: &File) -> Result<u64, InjectError> {
     let failed = |cause| trace_error(pid, "read the memory mappings", cause);
     let maps = BufReader::new(File::open(format!("/proc/{pid}/maps")).map_err(failed)?);
-    let (mut own, mut is_alive) = (Vec::new(), false);
+    let mut own = Vec::new();
+    let mut is_alive = false;
     for line in maps.split(b'\n') {
         is_alive = true;
         match parse_code_range(&line.map_err(failed)?) {

@@ -86,8 +86,8 @@ impl Drop for MappedFile {
 
 /// Writes to a file of huge pages, which has no write(2). The pages should be allocated.
 pub fn write_huge_pages(file: BorrowedFd<'_>, page_bytes: u64, offset: u64, bytes: &[u8]) -> io::Result<()> {
-    let (start, end) =
-        (offset - offset % page_bytes, (offset + bytes.len() as u64).next_multiple_of(page_bytes));
+    let start = offset - offset % page_bytes;
+    let end = (offset + bytes.len() as u64).next_multiple_of(page_bytes);
     let [skipped, length] =
         [offset - start, end - start].map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
     let mapping = MappedFile::map(file, start, length / PAGE, PROT_READ | libc::PROT_WRITE)?;

@@ -161,7 +161,9 @@ impl PagemapScan {
         regions: &mut [PageRegion],
     ) -> io::Result<(usize, u64)> {
         self.size = size_of::<Self>() as u64;
-        (self.start, self.end, self.walk_end) = (span.start, span.end, span.start);
+        self.start = span.start;
+        self.end = span.end;
+        self.walk_end = span.start;
         self.vec = regions.as_mut_ptr().expose_provenance() as u64;
         self.vec_len = regions.len() as u64;
         // SAFETY: `self` is the argument this request takes, and `vec` points to `vec_len` regions; both outlive the call.

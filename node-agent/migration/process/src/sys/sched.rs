@@ -36,7 +36,8 @@ pub fn set_io_priority(tid: i32, priority: i64) -> io::Result<()> {
 /// Returns a process's soft and hard limit for `resource`, and replaces them with `new` if given
 /// (prlimit(2)).
 pub fn limit(pid: i32, resource: u32, new: Option<[u64; 2]>) -> io::Result<[u64; 2]> {
-    let (mut old, new) = ([0_u64; 2], new.as_ref().map_or(ptr::null(), ptr::from_ref));
+    let mut old = [0_u64; 2];
+    let new = new.as_ref().map_or(ptr::null(), ptr::from_ref);
     // SAFETY: `struct rlimit64` consists of two `u64`s, and both arrays outlive the call.
     Errno::result(unsafe { libc::syscall(libc::SYS_prlimit64, pid, resource, new, &raw mut old) })?;
     Ok(old)

@@ -100,7 +100,8 @@ impl BtfTypes {
 
     /// Finds the named structs and functions in one pass. Of several with the same name, the first counts.
     fn parse(bytes: &[u8], structs: &[&'static str], functions: &[&'static str]) -> Option<Self> {
-        let (btf, mut found) = (Sections::parse(bytes)?, Self::default());
+        let btf = Sections::parse(bytes)?;
+        let mut found = Self::default();
         for (id, &at) in (0..).zip(&btf.offsets).skip(1) {
             match kind_of(word(btf.types, at + 4)?) {
                 kind::STRUCT if let Some(name) = btf.name_among(at, structs) => {
@@ -129,7 +130,8 @@ impl<'a> Sections<'a> {
             let start = header.checked_add(word(bytes, offsets)?)?;
             bytes.get(start..start.checked_add(word(bytes, offsets + 4)?)?)
         };
-        let (types, strings) = (section(8)?, section(16)?);
+        let types = section(8)?;
+        let strings = section(16)?;
         // Id 0 stands for `void`, and has no entry.
         let mut offsets = vec![usize::MAX];
         let mut next = 0;
@@ -142,7 +144,8 @@ impl<'a> Sections<'a> {
 
     /// Lists the members of the type at byte offset `at`, including those of nested anonymous structs and unions.
     fn members(&self, at: usize) -> Option<Members> {
-        let (info, mut members) = (word(self.types, at + 4)?, Members::new());
+        let info = word(self.types, at + 4)?;
+        let mut members = Members::new();
         let count = if matches!(kind_of(info), kind::STRUCT | kind::UNION) { info & 0xffff } else { 0 };
         for member in (at + TYPE_BYTES..).step_by(MEMBER_BYTES).take(count) {
             // If the struct has bit fields, the top byte holds the field's width.

@@ -29,7 +29,8 @@ impl Group {
 
     fn snapshotter(&self) -> Snapshotter {
         let input = |index| {
-            let (image, files) = (self.path("image", index), self.path("files", index));
+            let image = self.path("image", index);
+            let files = self.path("files", index);
             let is_mounted = volume::usage(&image, &files).is_ok();
             let source = is_mounted.then(|| unshared(BlockSender::open(&image, &files).unwrap()));
             SnapshotInput { image, files, source }
@@ -47,7 +48,8 @@ impl Group {
         assert!(stream.is_empty());
         let read = |(index, mut target): (usize, BlockReceiver)| {
             target.finish().unwrap();
-            let (copy, dir) = (self.path("copy", index), self.path("restored", index));
+            let copy = self.path("copy", index);
+            let dir = self.path("restored", index);
             fs::create_dir_all(&dir).unwrap();
             volume::mount(&copy, &dir).unwrap();
             let data = fs::read(dir.join("data"));
@@ -89,7 +91,8 @@ impl<F: FnMut()> Write for SlowReader<F> {
 #[test]
 fn snapshot_is_consistent_across_volumes() {
     let group = Group::new(2, 16 << 20);
-    let (is_done, count) = (AtomicBool::new(false), AtomicU64::new(0));
+    let is_done = AtomicBool::new(false);
+    let count = AtomicU64::new(0);
     let streams = std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let files = [0, 1].map(|index| File::create(group.path("files", index).join("data")).unwrap());

@@ -130,7 +130,8 @@ impl<'a> Adoption<'a> {
     }
 
     fn adopt_task(&mut self, Claim { node, task: assigned }: Claim<'a>) {
-        let (id, now_ms) = (&assigned.task, self.new.clock_ms);
+        let id = &assigned.task;
+        let now_ms = self.new.clock_ms;
         let old = self.old.task(id);
         let same = old.filter(|old| old.node.as_ref() == Some(node) && old.epoch == assigned.epoch);
         match old.and_then(|old| old.node.as_ref()) {
@@ -204,7 +205,9 @@ impl<'a> Adoption<'a> {
     }
 
     fn adopt_migration(&mut self, reporter: &NodeName, assigned: &MigrationAssignment) {
-        let (id, phase, (source, target)) = (assigned.migration, assigned.phase, sides(reporter, assigned));
+        let id = assigned.migration;
+        let phase = assigned.phase;
+        let (source, target) = sides(reporter, assigned);
         let is_current =
             |task: &&mut Task| task.node.as_ref() == Some(target) && task.epoch == assigned.task.epoch;
         let task = self.new.tasks.get_mut(&assigned.task.task).map(Arc::make_mut).filter(is_current);

@@ -21,7 +21,9 @@ type Reports = BTreeMap<NodeName, HeldNode>;
 fn start() -> State {
     let mut state = cluster(2);
     *state.identity_mut() = ClusterIdentity::new(ClusterId(1));
-    let (node, reference, digest) = (node(1), "app:1".into(), "sha256:a".into());
+    let node = node(1);
+    let reference = "app:1".into();
+    let digest = "sha256:a".into();
     submit(
         &mut state,
         Op::ImportImage(ImportedImage { node, reference, digest, size_bytes: 1, charge: None }),
@@ -55,9 +57,11 @@ fn submit(state: &mut State, op: Op) {
 }
 
 fn apply(state: &mut State, name: &str, replicas: u32, mut container: Value) {
-    (container["name"], container["image"]) = ("main".into(), "app:1".into());
+    container["name"] = "main".into();
+    container["image"] = "app:1".into();
     let spec = json!({"kind": "service", "replicas": replicas, "priority": 3, "template": {"containers": [container]}});
-    let (labels, spec) = ([("app".into(), name.into())].into(), serde_json::from_value(spec).unwrap());
+    let labels = [("app".into(), name.into())].into();
+    let spec = serde_json::from_value(spec).unwrap();
     submit(state, Op::ApplyWorkload { name: name.parse().unwrap(), labels, spec });
 }
 
@@ -164,7 +168,8 @@ fn unused_volume_is_adopted_only_if_its_copy_is_certain() {
     resume(&mut restored, reports(&live)).unwrap();
     assert_eq!(restored.volume(&volume.id).unwrap().dir, volume.dir);
 
-    let (mut restored, mut twice) = (backup, reports(&live));
+    let mut restored = backup;
+    let mut twice = reports(&live);
     let stored = StoredVolume { size_bytes: 1, modified_ms: 1 };
     twice.get_mut(&node(2)).unwrap().volumes.insert(volume.dir.for_replica(9), stored);
     assert!(resume(&mut restored, twice).unwrap().contains("its current copy is unknown"));
@@ -178,7 +183,9 @@ fn lost_secret_is_named() {
     let mut backup = live.clone();
     let id = SecretId { kind: SecretKind::Secret, name: "shop".into() };
     let values = [("password".into(), SealedValue { fingerprint: 5, ..SealedValue::default() })].into();
-    let (mode, deferred, project) = (PutMode::Replace, Default::default(), String::new());
+    let mode = PutMode::Replace;
+    let deferred = Default::default();
+    let project = String::new();
     submit(
         &mut live,
         Op::PutSecret(crate::command::SecretWrite { id: id.clone(), values, mode, deferred, project }),
@@ -210,7 +217,8 @@ fn implausible_claims_are_not_adopted() {
         },
     ];
     for (number, lie) in lies.iter().enumerate() {
-        let (mut restored, mut reports) = (backup.clone(), reports(&live));
+        let mut restored = backup.clone();
+        let mut reports = reports(&live);
         reports.values_mut().for_each(|report| lie(&mut report.assignment));
         resume(&mut restored, reports).unwrap();
         assert!(restored.tasks().is_empty() && restored.workloads().is_empty(), "lie {number}");
@@ -236,7 +244,8 @@ fn slot_of_a_missing_node_does_not_start_empty() {
 fn volume_whose_task_may_be_on_a_missing_node_is_not_reused() {
     let mut live = start();
     apply(&mut live, "db", 1, with_volume());
-    let (mut backup, volume) = (live.clone(), live.volumes().records().values().next().unwrap().clone());
+    let mut backup = live.clone();
+    let volume = live.volumes().records().values().next().unwrap().clone();
     apply(&mut live, "db", 0, with_volume());
     let mut reports = reports(&live);
     reports.retain(|node, _| *node == volume.node);
@@ -248,8 +257,8 @@ fn volume_whose_task_may_be_on_a_missing_node_is_not_reused() {
 fn old_deletion_keeps_the_volumes_of_a_later_workload() {
     let mut live = start();
     apply(&mut live, "db", 1, with_volume());
-    let (mut backup, delete) =
-        (live.clone(), Op::DeleteWorkload { name: "db".parse().unwrap(), volumes: true });
+    let mut backup = live.clone();
+    let delete = Op::DeleteWorkload { name: "db".parse().unwrap(), volumes: true };
     run(&mut backup, delete.clone()).unwrap();
     submit(&mut live, delete);
     [1, 0].into_iter().for_each(|replicas| apply(&mut live, "db", replicas, with_volume()));
@@ -270,7 +279,8 @@ fn late_node_undoes_nothing_of_the_resumed_cluster() {
     submit(&mut live, Op::Cordon { node: node(1) });
     apply(&mut live, "other", 1, json!({}));
 
-    let (before, mut mixed) = (crate::assignment(&resumed, &node(1)).tasks, reports(&resumed));
+    let before = crate::assignment(&resumed, &node(1)).tasks;
+    let mut mixed = reports(&resumed);
     mixed.extend(reports(&live).remove_entry(&node(2)));
     let differences = resume(&mut resumed, mixed).unwrap();
     assert!(differences.contains("task/other-0: will be stopped on node-2"), "{differences}");
@@ -299,7 +309,8 @@ fn node_cannot_make_itself_a_replica() {
     let mut live = start();
     let mut backup = live.clone();
     apply(&mut live, "db", 1, with_volume());
-    let (volume, mut reports) = (live.volumes().records().values().next().unwrap(), reports(&live));
+    let volume = live.volumes().records().values().next().unwrap();
+    let mut reports = reports(&live);
     let keep = VolumeAction::Keep { from: volume.node.clone(), size_bytes: 1 };
     let liar = reports.iter_mut().find(|(node, _)| **node != volume.node).unwrap().1;
     liar.assignment.volumes.insert(volume.dir.for_replica(1), keep);
@@ -330,7 +341,8 @@ fn confirmation_is_for_the_reports_that_were_shown() {
     let mut state = start();
     let mut reports = reports(&state);
     record(&mut state, reports.clone());
-    let (etag, report) = (Some(state.identity().hold().unwrap().etag), reports.get_mut(&node(1)).unwrap());
+    let etag = Some(state.identity().hold().unwrap().etag);
+    let report = reports.get_mut(&node(1)).unwrap();
     let replaced = (0..10).filter(|_| {
         report.assignment.position.as_mut().unwrap().index += 1;
         plan_record_held_node(&state, &node(1), report.clone()).is_some_and(|op| run(&mut state, op).is_ok())

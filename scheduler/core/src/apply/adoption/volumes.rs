@@ -74,7 +74,9 @@ impl<'a> Adoption<'a> {
 
     /// Returns the record of a volume whose current copy is `to`.
     fn moved(&self, id: &VolumeId, to: Candidate<'_>) -> Volume {
-        let (node, dir, size_bytes) = (to.node.clone(), to.dir.clone(), to.size_bytes);
+        let node = to.node.clone();
+        let dir = to.dir.clone();
+        let size_bytes = to.size_bytes;
         match self.old.volume(id).filter(|known| known.dir.lineage() == dir.lineage()).cloned() {
             Some(known) if known.dir == dir => Volume { node, size_bytes, destination: None, ..known },
             // It may have failed over to a replica, which starts a new history.
@@ -203,8 +205,8 @@ impl<'a> Adoption<'a> {
                     .volumes()
                     .filter(|_| self.new.volumes.of_slot(&task).next().is_none());
                 for mount in mounts.collect::<Vec<_>>() {
-                    let (id, now_ms) =
-                        (VolumeId { task: task.clone(), name: mount.name.clone() }, self.new.clock_ms);
+                    let id = VolumeId { task: task.clone(), name: mount.name.clone() };
+                    let now_ms = self.new.clock_ms;
                     let volume = Volume::new(
                         id.clone(),
                         node.clone(),

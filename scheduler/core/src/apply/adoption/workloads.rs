@@ -109,7 +109,8 @@ impl<'a> Adoption<'a> {
     fn service_ip(&mut self, name: &WorkloadName, settings: &WorkloadSettings) -> Option<std::net::Ipv4Addr> {
         let reported = settings.service_ip?;
         self.old.workload(name).and_then(|old| old.service_ip).or_else(|| {
-            let (pool, is_free) = (&mut self.new.service_addresses, !self.service_ips.contains(&reported));
+            let pool = &mut self.new.service_addresses;
+            let is_free = !self.service_ips.contains(&reported);
             let ip =
                 if is_free && pool.claim(reported) { reported } else { pool.allocate_for(name.as_str())? };
             self.service_ips.insert(ip);
@@ -247,7 +248,8 @@ fn retire(workload: &mut Workload, ports_in_use: &BTreeSet<(Protocol, u16)>) -> 
     let has_lost_port = published(workload).any(|port| ports_in_use.contains(&port));
     match (workload.spec.kind, &mut workload.spec.cron) {
         (WorkloadKind::Service, _) if !has_lost_port => {
-            (workload.spec.replicas, workload.rollout) = (0, None);
+            workload.spec.replicas = 0;
+            workload.rollout = None;
             "scaled to 0"
         }
         (WorkloadKind::Cron, Some(cron)) if !has_lost_port => {

@@ -21,7 +21,8 @@ fn with_tokens() -> State {
     let mut state = State::new("10.88.0.0/16".parse().unwrap());
     let kinds = [("node", Node), ("node-2", Node), ("scheduler", Scheduler), ("scheduler-2", Scheduler)];
     for (id, kind) in kinds.into_iter().chain([("reusable", Reusable), ("for-a", Node)]) {
-        let (labels, expires_ms) = ([("zone".into(), "a".into())].into(), state.clock_ms() + 3_600_000);
+        let labels = [("zone".into(), "a".into())].into();
+        let expires_ms = state.clock_ms() + 3_600_000;
         let node = id.strip_prefix("for-").map(name);
         let token = JoinToken { hash: String::new(), kind, node, labels, expires_ms, used_by: None };
         change(&mut state, TrustChange::CreateToken { id: id.into(), token }).unwrap();
@@ -87,7 +88,8 @@ fn joining_schedulers_get_different_ids() {
 fn removed_scheduler_cannot_repeat_its_join() {
     let state = &mut with_tokens();
     join(state, "scheduler", "a", "key").unwrap();
-    let (id, address) = (1, "10.0.0.1:7000".parse().unwrap());
+    let id = 1;
+    let address = "10.0.0.1:7000".parse().unwrap();
     run(state, Op::ChangeMembership(MembershipChange::Add { id, address, nonce: 1 })).unwrap();
     join(state, "scheduler", "a", "key").unwrap();
     run(state, Op::ChangeMembership(MembershipChange::Remove { id, unavailable: [].into() })).unwrap();

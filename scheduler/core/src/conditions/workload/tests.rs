@@ -23,7 +23,8 @@ fn id(slot: u32) -> TaskId {
 fn with_tasks(tasks: &[(u64, TaskPhase)]) -> State {
     let mut state = cluster(1);
     let node: dray_model::NodeName = "node-1".parse().unwrap();
-    let (reference, digest) = ("web:1".into(), "sha256:a".into());
+    let reference = "web:1".into();
+    let digest = "sha256:a".into();
     run(
         &mut state,
         Op::ImportImage(ImportedImage { node: node.clone(), reference, digest, size_bytes: 1, charge: None }),
@@ -38,8 +39,10 @@ fn with_tasks(tasks: &[(u64, TaskPhase)]) -> State {
     for (slot, &(revision, phase)) in (0..).zip(tasks) {
         run(&mut state, Op::CreateTask { workload: name(), slot }).unwrap();
         state.edit_task(&id(slot), |task| {
-            (task.revision, task.node) = (revision, Some(node.clone()).filter(|_| phase != Pending));
-            (task.observed.phase, task.observed.last_exit) = (phase, Some(EXIT));
+            task.revision = revision;
+            task.node = Some(node.clone()).filter(|_| phase != Pending);
+            task.observed.phase = phase;
+            task.observed.last_exit = Some(EXIT);
         });
     }
     run(&mut state, Op::ScaleWorkload { name: name(), replicas: 2 }).unwrap();
@@ -122,7 +125,8 @@ fn crash_loop_fails_outside_of_a_rollout() {
         let sidecar =
             ContainerStatus { name: "side".into(), running: false, ready: false, last_exit: Some(EXIT) };
         state.edit_task(&id(0), |task| {
-            (task.observed.restarts, task.observed.unready) = (restarts, true);
+            task.observed.restarts = restarts;
+            task.observed.unready = true;
             task.observed.containers = vec![sidecar];
         });
         edit_workload(&mut state, |workload| workload.rollout = rollout);

@@ -108,7 +108,9 @@ impl Bench {
     fn finish(&mut self) {
         let requested = self.state.migrations().values().filter(|m| m.is_undecided());
         for migration in requested.cloned().collect::<Vec<_>>() {
-            let (id, source, target) = (migration.id, migration.source, migration.target);
+            let id = migration.id;
+            let source = migration.source;
+            let target = migration.target;
             self.run(&format!("reserve {id}"));
             for milestone in ["prepared", "restored", "resumed"] {
                 self.run(&format!("milestone {target} {id} target {milestone}"));
@@ -143,12 +145,14 @@ pub(super) fn gpus(args: &ScriptArgs<'_>) -> CountedResources {
 }
 
 pub(super) fn with_rules(mut spec: WorkloadSpec, args: &ScriptArgs<'_>) -> WorkloadSpec {
-    let (template, selector) = (&mut spec.template, |key| args.key(key).map(|text| text.parse().unwrap()));
+    let template = &mut spec.template;
+    let selector = |key| args.key(key).map(|text| text.parse().unwrap());
     let names = |key| args.key(key).into_iter().map(|name| name.parse().unwrap()).collect();
     let rules = [(selector("require"), None), (None, selector("prefer"))]
         .map(|(require, prefer)| NodeAffinity { require, prefer });
     template.affinity.nodes = rules.into_iter().filter(|rule| *rule != NodeAffinity::default()).collect();
-    (template.affinity.with, template.affinity.away_from) = (names("with"), names("away"));
+    template.affinity.with = names("with");
+    template.affinity.away_from = names("away");
     template.topology_spread.extend(
         args.key("spread")
             .map(|key| TopologySpread { key: key.into(), strict: args.key("strict").is_some() }),

@@ -93,7 +93,8 @@ async fn time_dry_runs(channel: Channel) -> Result<Vec<f64>> {
 /// Lists all tasks with a generated client, which accepts messages of 4 MiB. Each task must come exactly once.
 async fn list_tasks(channel: Channel, page_size: u32) -> Result<()> {
     let mut client = TaskServiceClient::new(channel);
-    let (mut names, mut page_token) = (BTreeSet::new(), String::new());
+    let mut names = BTreeSet::new();
+    let mut page_token = String::new();
     loop {
         let request = wire::ListTasksRequest { page_size, page_token, ..Default::default() };
         let page = client.list_tasks(request).await?.into_inner();

@@ -123,7 +123,8 @@ fn podman(count: u32) -> Result<Vec<f64>> {
     let command = ["podman", "--runtime", "runc", "--cgroup-manager", "cgroupfs", "--events-backend", "file"];
     let remove = ["rm", "--force", "--time", "0", "--ignore", NAME];
     let engine = Engine::new(&command, &["--root", "--runroot", "--tmpdir"], &remove)?;
-    let (archive, export) = (engine.path("rootfs.tar"), engine.path("export.tar"));
+    let archive = engine.path("rootfs.tar");
+    let export = engine.path("export.tar");
     let tar = Command::new("tar").args(["-cf", &archive, "-C", &engine.path("rootfs"), "."]).status()?;
     ensure!(tar.success(), "tar: {tar}");
     engine.run(&["import", &archive, "localhost/load:1"])?;

@@ -25,7 +25,8 @@ pub(crate) fn measure(count: u32, report: &mut BenchReport) -> Result<()> {
     if !with_runc {
         eprintln!("runc is not installed; skipping the container baseline");
     }
-    let (mut ours, mut runc) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut runc = Vec::new();
     for number in 0..count {
         ours.push(timed(|| bench.run_with_dray(number))?);
         if with_runc {

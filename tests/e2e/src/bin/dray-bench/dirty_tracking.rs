@@ -25,7 +25,9 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
         return Ok(());
     }
     let mut writer = Writer::start()?;
-    let (mut alone, mut followed, mut scans) = (Vec::new(), Vec::new(), Vec::new());
+    let mut alone = Vec::new();
+    let mut followed = Vec::new();
+    let mut scans = Vec::new();
     for _ in 0..ROUNDS {
         alone.push(writer.speed(&mut || Ok(()))?);
         let mut tracker = DirtyPageTracker::new(engine, Freezer::at(&writer.cgroup)?);
@@ -40,7 +42,8 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
     }
     report.add_median("tracked.pages_per_second", "1/s", &followed);
     report.add_median("tracked.pages_per_second.alone", "1/s", &alone);
-    let (alone, followed) = (crate::report::median(&alone), crate::report::median(&followed));
+    let alone = crate::report::median(&alone);
+    let followed = crate::report::median(&followed);
     report.add("tracked.slowdown", "%", (1.0 - followed / alone) * 100.0);
     report.add_percentiles("tracked.scan.256MiB", &scans, &[]);
     Ok(())
@@ -85,7 +88,8 @@ impl Writer {
 
     /// Measures pages written per second, calling `meanwhile` every 200 ms.
     fn speed(&mut self, meanwhile: &mut dyn FnMut() -> Result<()>) -> Result<f64> {
-        let (before, started) = (self.pages()?, Instant::now());
+        let before = self.pages()?;
+        let started = Instant::now();
         while started.elapsed() < ROUND {
             std::thread::sleep(SCAN_INTERVAL);
             meanwhile()?;

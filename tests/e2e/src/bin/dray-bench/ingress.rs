@@ -26,9 +26,11 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
         let spec = json!({ "ingress": [{ "host": HOST, "port": 8000 }], "template": template });
         cluster.apply(&json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": "shop" }, "spec": spec }).to_string())?;
         cluster.wait_for_host(HOST)?;
-        let (dir, node) = (cluster.dir().display(), cluster.member("node-1")?.underlay().to_string());
-        let (data, config, file) =
-            (format!("XDG_DATA_HOME={dir}"), format!("XDG_CONFIG_HOME={dir}"), format!("{dir}/Caddyfile"));
+        let dir = cluster.dir().display();
+        let node = cluster.member("node-1")?.underlay().to_string();
+        let data = format!("XDG_DATA_HOME={dir}");
+        let config = format!("XDG_CONFIG_HOME={dir}");
+        let file = format!("{dir}/Caddyfile");
         std::fs::write(&file, PLAIN_PROXY)?;
         let start = |command: &[&str]| {
             let words = [&["local", "exec", "node-1", "env", &data, &config], command].concat();

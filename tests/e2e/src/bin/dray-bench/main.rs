@@ -87,7 +87,8 @@ fn main() -> ExitCode {
 
 fn run(arguments: &Arguments) -> Result<()> {
     interrupt::teardown_on_signal("bench")?;
-    let (mut report, ticks_before) = (BenchReport::default(), cpu_ticks()?);
+    let mut report = BenchReport::default();
+    let ticks_before = cpu_ticks()?;
     let budget = Duration::from_secs(arguments.budget);
     let plan = BenchPlan { runs: arguments.runs, budget, only: arguments.only.clone() };
     let mut engines = EngineBaselines::default();

@@ -16,14 +16,15 @@ const CHUNK_BYTES: usize = 1 << 20;
 
 /// Transfers `mib` of this process's memory over loopback, and returns the speed in GB/s.
 pub(crate) fn measure(mib: u32) -> Result<f64> {
-    let (memory, listener) = (vec![1_u8; mib as usize * CHUNK_BYTES], TcpListener::bind("127.0.0.1:0")?);
+    let memory = vec![1_u8; mib as usize * CHUNK_BYTES];
+    let listener = TcpListener::bind("127.0.0.1:0")?;
     let (client, server) = connections()?;
     let mut source = StreamOwned::new(client, TcpStream::connect(listener.local_addr()?)?);
     let mut target = StreamOwned::new(server, listener.accept()?.0);
     let started = Instant::now();
     let receiving = std::thread::spawn(move || {
-        let (mut store, mut chunk) =
-            (File::from(memfd_create("pages", MemfdFlags::CLOEXEC)?), vec![0; CHUNK_BYTES]);
+        let mut store = File::from(memfd_create("pages", MemfdFlags::CLOEXEC)?);
+        let mut chunk = vec![0; CHUNK_BYTES];
         (0..mib).try_for_each(|_| target.read_exact(&mut chunk).and_then(|()| store.write_all(&chunk)))?;
         anyhow::Ok(started.elapsed())
     });
@@ -40,8 +41,8 @@ pub(crate) fn measure(mib: u32) -> Result<f64> {
 
 fn connections() -> Result<(ClientConnection, ServerConnection)> {
     dray_pki::tls::install_crypto();
-    let (made, mut roots) =
-        (rcgen::generate_simple_self_signed(["localhost".to_owned()])?, RootCertStore::empty());
+    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
+    let mut roots = RootCertStore::empty();
     roots.add(made.cert.der().clone())?;
     let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
     let server =

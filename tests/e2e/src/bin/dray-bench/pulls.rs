@@ -83,7 +83,8 @@ fn serve(cluster: &Cluster, dir: &Path) -> Result<Registry> {
 /// bytes.
 fn put_images(registry: &Registry, mb: usize) -> Result<usize> {
     // The files are chunks of a real binary, so they compress like those of real images.
-    let (source, bytes) = (built_binary("dray-node-agent")?, mb * 1_000_000 / LAYERS);
+    let source = built_binary("dray-node-agent")?;
+    let bytes = mb * 1_000_000 / LAYERS;
     let pieces =
         format!("while cat {}; do :; done | head -c {bytes} | split -a 4 -b {FILE_BYTES}", source.display());
     let mut base = vec![Layer::shell()?];
@@ -99,7 +100,8 @@ fn put_images(registry: &Registry, mb: usize) -> Result<usize> {
 }
 
 fn measure_engine(engine: &Engine, name: &str, runs: u32) -> Result<PullStats> {
-    let (mut stats, base) = (PullStats::default(), format!("{name}:base"));
+    let mut stats = PullStats::default();
+    let base = format!("{name}:base");
     for run in 0..runs.min(PULLS_MAX) {
         if run > 0 {
             engine.remove(&base)?;

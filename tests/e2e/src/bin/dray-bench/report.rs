@@ -49,7 +49,8 @@ pub(crate) struct BaselineSamples<'a> {
 
 impl Metric {
     fn new(name: &str, unit: &'static str, value: f64) -> Metric {
-        let (name, peers) = (name.to_owned(), Vec::new());
+        let name = name.to_owned();
+        let peers = Vec::new();
         Metric {
             name,
             value,
@@ -81,7 +82,8 @@ impl Metric {
         };
         let peers: Vec<Comparison> =
             peers.iter().filter(|peer| !peer.values.is_empty()).map(beside).collect();
-        let (baseline, ratio) = (peers.first().map(|peer| peer.value), peers.first().map(|peer| peer.ratio));
+        let baseline = peers.first().map(|peer| peer.value);
+        let ratio = peers.first().map(|peer| peer.ratio);
         Metric { baseline, ratio, peers, ..self }
     }
 

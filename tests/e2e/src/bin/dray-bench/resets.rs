@@ -34,12 +34,11 @@ pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> 
 fn migrate_under_load(cluster: &Cluster, budget: Duration) -> Result<(f64, f64, f64)> {
     let home = cluster.wait_running("load-0")?.node;
     let mut others = cluster.node_names().into_iter().filter(|node| *node != home);
-    let (away, watcher) = (
-        others.next().context("cluster needs a second node")?,
-        others.next().context("cluster needs a third node")?,
-    );
+    let away = others.next().context("cluster needs a second node")?;
+    let watcher = others.next().context("cluster needs a third node")?;
     let dialling = cluster.start_churn("load-0", &watcher, CLIENTS)?;
-    let (mut moves, started) = (0_u32, Instant::now());
+    let mut moves = 0_u32;
+    let started = Instant::now();
     while dialling.connections() < TARGET_CONNECTIONS && started.elapsed() < budget {
         cluster.migrate_and_wait("load-0", if moves.is_multiple_of(2) { &away } else { &home })?;
         moves += 1;

@@ -23,7 +23,8 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
             Ok(text.len())
         };
         wait::until_ok("all tasks to run", Duration::from_secs(300), || scrape().map(drop))?;
-        let (agent, mut cpu_ms) = (cluster.pid("node-1")?, Vec::new());
+        let agent = cluster.pid("node-1")?;
+        let mut cpu_ms = Vec::new();
         for _ in 0..SCRAPES {
             let before = cpu_time(agent)?;
             scrape()?;

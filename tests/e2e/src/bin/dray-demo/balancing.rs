@@ -64,7 +64,8 @@ fn start(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<Vec<TcpStream>> {
 }
 
 fn record(cluster: &Cluster, streams: &[TcpStream], log: &dyn Fn(&str)) -> Result<Timeline> {
-    let (loops, started) = (calibrate(&streams[0])?, Instant::now());
+    let loops = calibrate(&streams[0])?;
+    let started = Instant::now();
     let mut timeline = Timeline { rise_s: RISE_S, end_s: END_S, ..Timeline::default() };
     scope(|scope| {
         let clients: Vec<_> =
@@ -114,8 +115,8 @@ fn watch(cluster: &Cluster, started: Instant, timeline: &mut Timeline, log: &dyn
 
 /// Sends one request that makes Redis burn CPU and increment a counter. Returns the counter and the latency.
 fn request(mut stream: &TcpStream, loops: u64) -> Result<(u64, Duration)> {
-    let (script, started) =
-        (format!("local x=0 for i=1,{loops} do x=x+i end return redis.call('incr','n')"), Instant::now());
+    let script = format!("local x=0 for i=1,{loops} do x=x+i end return redis.call('incr','n')");
+    let started = Instant::now();
     stream
         .write_all(format!("*3\r\n$4\r\nEVAL\r\n${}\r\n{script}\r\n$1\r\n0\r\n", script.len()).as_bytes())?;
     Ok((read_integer(&mut BufReader::new(stream))?, started.elapsed()))
@@ -133,7 +134,9 @@ fn calibrate(stream: &TcpStream) -> Result<u64> {
 
 /// Sends requests at a fixed rate. Returns each request's send time in seconds and latency in milliseconds.
 fn run_client(stream: &TcpStream, loops: u64, started: Instant) -> Result<Vec<(f32, f32)>> {
-    let (mut latencies, mut last, mut due) = (Vec::new(), None, started);
+    let mut latencies = Vec::new();
+    let mut last = None;
+    let mut due = started;
     while started.elapsed().as_secs_f32() < END_S {
         let at_s = started.elapsed().as_secs_f32();
         let (count, took) = request(stream, loops)?;

@@ -46,7 +46,8 @@ fn start<'c>(cluster: &'c Cluster, log: &dyn Fn(&str)) -> Result<AppFixture<'c>>
     let manifest = repository().join("examples/postgres.yaml");
     cluster.ctl(&["apply", "--no-wait", "-f", &manifest.to_string_lossy()])?;
     let stage = AppFixture::for_task(cluster, TASK, "postgres")?;
-    let (task, client) = (cluster.wait_running(TASK)?, cluster.wait_running(CLIENT_TASK)?);
+    let task = cluster.wait_running(TASK)?;
+    let client = cluster.wait_running(CLIENT_TASK)?;
     ensure!(
         task.node != client.node,
         "{TASK} and {CLIENT_TASK} must run on different nodes, but both are on {}",

@@ -41,7 +41,8 @@ fn run() -> Result<()> {
     });
     let balanced = balancing::run(NAME, &log)?;
     log("clusterctl local up: starting a cluster of 3 schedulers and 3 nodes");
-    let (mut results, mut rebooted) = (Vec::new(), String::new());
+    let mut results = Vec::new();
+    let mut rebooted = String::new();
     with_cluster(NAME, SIZE, |cluster| {
         let console = scenario::serve_console(cluster, &log)?;
         results = run_migration_scenarios(cluster, &log)?;
@@ -67,7 +68,8 @@ fn print_summary(balanced: &str, results: &[ScenarioResult], rebooted: &str) {
 /// Exits without the teardown, so that the cluster stays up.
 fn exit_and_keep(cluster: &Cluster) -> Result<()> {
     cluster.ctl(&["balancer", "--mode", "auto"])?;
-    let (dir, binaries) = (cluster.dir().display(), built_binaries_dir()?);
+    let dir = cluster.dir().display();
+    let binaries = built_binaries_dir()?;
     println!("\nThe cluster is still up:\n  export DRAY_LOCAL_DIR={dir} PATH={}:$PATH", binaries.display());
     println!(
         "  clusterctl ui            # the web console\n  clusterctl local down    # removes the cluster"

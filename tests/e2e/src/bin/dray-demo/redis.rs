@@ -45,10 +45,8 @@ fn start(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<(CounterClient, String
     cluster.ctl(&["apply", "--no-wait", "-f", &manifest.to_string_lossy()])?;
     let task = cluster.wait_running(TASK)?;
     let mut others = cluster.node_names().into_iter().filter(|node| *node != task.node);
-    let (away, watcher) = (
-        others.next().context("cluster needs a second node")?,
-        others.next().context("cluster needs a third node")?,
-    );
+    let away = others.next().context("cluster needs a second node")?;
+    let watcher = others.next().context("cluster needs a third node")?;
     let client = cluster.start_counter_every(REQUEST_INTERVAL, TASK, &watcher)?;
     log(&format!(
         "{TASK} is running on {} with IP {}; a client on {watcher} increments a counter over one TCP connection",

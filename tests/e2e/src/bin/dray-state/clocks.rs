@@ -35,7 +35,8 @@ impl KernelObject for Clock {
     /// Checks that the clock never goes backwards and advances no more than the wall clock.
     fn check(&mut self) -> Result<()> {
         let (now, wall) = (sys::now(self.clock)?, sys::now(libc::CLOCK_REALTIME)?);
-        let (last, before) = (self.last, self.wall);
+        let last = self.last;
+        let before = self.wall;
         self.last = now;
         self.wall = wall;
         ensure!(now >= last, "clock went backwards from {last:?} to {now:?}");

@@ -59,7 +59,8 @@ const KEYS: [u64; 3] = [0x1111_2222_3333_4444, u64::MAX, 7];
 impl EpollSet {
     pub(crate) fn new() -> Result<EpollSet> {
         let epoll = Epoll::new(EpollCreateFlags::empty())?;
-        let (mut writers, mut readers) = (Vec::new(), Vec::new());
+        let mut writers = Vec::new();
+        let mut readers = Vec::new();
         for (key, more) in
             KEYS.into_iter().zip([EpollFlags::empty(), EpollFlags::EPOLLET, EpollFlags::EPOLLONESHOT])
         {
@@ -199,7 +200,8 @@ impl PassedFd {
     fn send(&self) -> Result<()> {
         let counter = sys::eventfd(u32::try_from(self.number)?, 0)?;
         let text = self.number.to_ne_bytes();
-        let (bytes, fds) = ([IoSlice::new(&text)], [counter.as_raw_fd()]);
+        let bytes = [IoSlice::new(&text)];
+        let fds = [counter.as_raw_fd()];
         let rights = [ControlMessage::ScmRights(&fds)];
         sendmsg::<()>(self.sender.as_raw_fd(), &bytes, &rights, MsgFlags::empty(), None)?;
         Ok(())

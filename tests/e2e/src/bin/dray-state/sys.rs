@@ -286,7 +286,8 @@ pub(crate) fn mq_send(queue: BorrowedFd<'_>, text: &[u8], priority: u32) -> io::
 
 /// Receives the highest-priority message, and returns it with its priority.
 pub(crate) fn mq_receive(queue: BorrowedFd<'_>) -> io::Result<(Vec<u8>, u32)> {
-    let (mut text, mut priority) = (vec![0; 64], 0);
+    let mut text = vec![0; 64];
+    let mut priority = 0;
     // SAFETY: the kernel writes the priority and at most `text.len()` bytes.
     let read = unsafe {
         libc::mq_receive(queue.as_raw_fd(), text.as_mut_ptr().cast(), text.len(), &raw mut priority)

@@ -171,7 +171,9 @@ fn unsupported_socket_types_block() {
     socket(libc::AF_INET, libc::SOCK_STREAM, libc::IPPROTO_MPTCP, Some("GODEBUG=multipathtcp=0"));
     socket(libc::AF_INET, libc::SOCK_STREAM, libc::IPPROTO_SCTP, Some("a socket of"));
     socket(libc::AF_VSOCK, libc::SOCK_STREAM, 0, Some("a socket of"));
-    let (family, kind, protocol) = (libc::AF_INET, libc::SOCK_STREAM, libc::IPPROTO_TCP);
+    let family = libc::AF_INET;
+    let kind = libc::SOCK_STREAM;
+    let protocol = libc::IPPROTO_TCP;
     let layered = Some(SocketFacts { family, kind, protocol, has_ulp: true });
     check_descriptor(Descriptor { socket: layered, ..open("socket:[1]") }, Some("kTLS"));
 }

@@ -53,7 +53,8 @@ impl MemoryUsage {
 
 /// Sums the proportional set size (PSS) of the shared mappings that have no file on a mount, in bytes.
 fn anon_shared_pss(smaps: &str) -> u64 {
-    let (mut total, mut counts) = (0, false);
+    let mut total = 0;
+    let mut counts = false;
     for line in smaps.lines() {
         if line.starts_with("Pss:") {
             total += if counts { kibibytes(line, "Pss:") } else { 0 };
@@ -172,7 +173,8 @@ mod tests {
         let mut line = String::new();
         BufReader::new(parent.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
         let own = |pid: &str| MemoryUsage::of(Path::new(&format!("/proc/{pid}")), "").own_bytes;
-        let (ours, its) = (own(&parent.id().to_string()), own(line.trim()));
+        let ours = own(&parent.id().to_string());
+        let its = own(line.trim());
         drop(parent.stdin.take());
         parent.wait().unwrap();
         assert!(ours >= 16 << 20 && its >= 16 << 20, "{ours} and {its}");

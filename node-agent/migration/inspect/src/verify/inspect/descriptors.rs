@@ -40,10 +40,12 @@ pub(super) fn record(
     fds: &[i32],
     into: &mut Snapshot,
 ) -> io::Result<Vec<OpenObject>> {
-    let (links, infos) = (dir.subdir("fd")?, dir.subdir("fdinfo")?);
+    let links = dir.subdir("fd")?;
+    let infos = dir.subdir("fdinfo")?;
     let mut objects = Vec::new();
     for &fd in fds {
-        let (holder, name) = (ProcessFd { process: process.id, fd }, fd.to_string());
+        let holder = ProcessFd { process: process.id, fd };
+        let name = fd.to_string();
         let link = links.link(&name)?;
         let numbered = ["socket", "pipe"].into_iter().find(|kind| link.starts_with(kind));
         let namespace = namespace(dir, &link);

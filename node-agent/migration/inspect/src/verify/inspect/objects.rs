@@ -112,7 +112,8 @@ impl<'a> ObjectContext<'a> {
     ) -> io::Result<Self> {
         let sockets = objects.iter().filter(|object| object.kind == ObjectKind::Socket);
         let sockets = sockets.map(|socket| (socket.stat.st_ino, socket.holder)).collect();
-        let (unix, groups) = (unix_sockets(container.init)?, multicast::groups(container.init)?);
+        let unix = unix_sockets(container.init)?;
+        let groups = multicast::groups(container.init)?;
         Ok(Self { container, sockets, unix, groups, stdio })
     }
 }
@@ -122,7 +123,8 @@ pub(super) fn record(
     context: &ObjectContext<'_>,
     into: &mut Snapshot,
 ) -> io::Result<()> {
-    let (subject, container) = (object.holder.subject(), context.container);
+    let subject = object.holder.subject();
+    let container = context.container;
     let fd = container.fetch(subject)?;
     // Stat again: the object's owner may have been restored since the object was listed.
     let stat = fstat(&fd)?;

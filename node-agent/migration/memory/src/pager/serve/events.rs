@@ -54,7 +54,8 @@ impl FaultServer<'_> {
         if count == 0 && pause == PollTimeout::Long {
             // The pager is idle, so rescan the remaining pages from the start.
             for client in self.clients.iter_mut().filter(|client| client.is_cursor_stale) {
-                (client.cursor, client.is_cursor_stale) = (0, false);
+                client.cursor = 0;
+                client.is_cursor_stale = false;
             }
         }
         self.fetched = self.fetcher.receive(&self.store)?;
@@ -93,8 +94,9 @@ impl FaultServer<'_> {
             UffdEvent::Forked(uffd) => {
                 client.shares_store = true;
                 // Fill the child last, because most children call `exec` before their turn.
-                let (space, cursor, is_cursor_stale) =
-                    (client.space.clone(), client.cursor, client.is_cursor_stale);
+                let space = client.space.clone();
+                let cursor = client.cursor;
+                let is_cursor_stale = client.is_cursor_stale;
                 self.clients.push(Client { cursor, is_cursor_stale, ..Client::new(uffd, space, true) });
                 if self.clients.len() >= self.prune_threshold {
                     self.prune();

@@ -81,7 +81,8 @@ pub(super) async fn measure(schedulers: &Servers, report: &mut BenchReport) -> R
         }
     };
     for (name, case) in CASES {
-        let (mut ours, mut theirs) = (Samples::default(), Samples::default());
+        let mut ours = Samples::default();
+        let mut theirs = Samples::default();
         for _ in 0..TURNS {
             ours.take_turn(&mut dray, case).await?;
             if !etcd.is_empty() {
@@ -100,7 +101,8 @@ pub(super) async fn measure(schedulers: &Servers, report: &mut BenchReport) -> R
 async fn clients(servers: &Servers, etcd_value: Option<Vec<u8>>) -> Result<Vec<Client>> {
     let mut clients = Vec::new();
     for number in 0..CLIENTS {
-        let (channel, name) = (servers.connect(number)?, format!("client{number}"));
+        let channel = servers.connect(number)?;
+        let name = format!("client{number}");
         let mut client = Client { channel, name, version: 0, etcd_value: etcd_value.clone() };
         client.call(Case::GrpcWrite).await?;
         clients.push(client);

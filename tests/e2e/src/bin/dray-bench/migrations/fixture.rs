@@ -41,10 +41,8 @@ impl MigrationFixture<'_> {
         cluster.apply(&manifest(case))?;
         let home = cluster.wait_running("load-0")?.node;
         let mut others = cluster.node_names().into_iter().filter(|node| *node != home);
-        let (away, watcher) = (
-            others.next().context("cluster needs a second node")?,
-            others.next().context("cluster needs a third node")?,
-        );
+        let away = others.next().context("cluster needs a second node")?;
+        let watcher = others.next().context("cluster needs a third node")?;
         let load = cluster.load_client("load-0", &watcher)?;
         let client = cluster.start_counter_every(REQUEST_INTERVAL, "load-0", &watcher)?;
         Ok(MigrationFixture { cluster, case, nodes: [away, home], client, load })

@@ -40,7 +40,8 @@ impl MigrationSamples {
         runs: u32,
         budget: Option<Duration>,
     ) -> Result<MigrationSamples> {
-        let (mut samples, started) = (MigrationSamples::default(), Instant::now());
+        let mut samples = MigrationSamples::default();
+        let started = Instant::now();
         for _ in 0..runs {
             samples.add(scene.migrate_once()?, scene.case.link);
             if scene.case == MigrationCase::LARGE {
@@ -56,8 +57,9 @@ impl MigrationSamples {
 
     fn add(&mut self, cost: MigrationTiming, link: Option<&str>) {
         let MigrationTiming { migration, downtime_us, total_us } = cost;
-        let (stall, freeze, bytes) =
-            (millis(downtime_us), millis(migration.freeze_us), float(migration.bytes));
+        let stall = millis(downtime_us);
+        let freeze = millis(migration.freeze_us);
+        let bytes = float(migration.bytes);
         self.downtimes.push(stall);
         self.freezes.push(freeze);
         self.downtimes_over_freezes.push(stall - freeze);

@@ -33,7 +33,8 @@ impl StepDurations {
     /// Formats each step's median next to that of another case, with the difference.
     pub(crate) fn render_comparison(&self, other: &StepDurations) -> String {
         let line = |name: &String| {
-            let (own, others) = (self.median(name), other.median(name));
+            let own = self.median(name);
+            let others = other.median(name);
             format!("  {name:<28} {own:>9.1} ms, {others:>9.1} ms: {:>+9.1} ms\n", own - others)
         };
         self.order.iter().map(line).collect()
@@ -59,7 +60,8 @@ mod tests {
 
     #[test]
     fn steps_render_in_order_and_compare() {
-        let (large, small) = (steps(&[("b", 20.0), ("a", 1.5)]), steps(&[("a", 1.0), ("b", 5.0)]));
+        let large = steps(&[("b", 20.0), ("a", 1.5)]);
+        let small = steps(&[("a", 1.0), ("b", 5.0)]);
         let words = |story: String| story.split_whitespace().collect::<Vec<_>>().join(" ");
         assert_eq!(words(large.render()), "b 20.0 ms a 1.5 ms");
         assert_eq!(

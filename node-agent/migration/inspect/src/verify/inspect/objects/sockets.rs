@@ -41,7 +41,8 @@ pub(super) fn record(
     context: &ObjectContext<'_>,
     into: &mut Snapshot,
 ) -> io::Result<()> {
-    let (subject, socket) = (object.holder.subject(), Socket::of(fd.as_fd())?);
+    let subject = object.holder.subject();
+    let socket = Socket::of(fd.as_fd())?;
     into.record(Row::Sockets, subject, KIND, join_values([socket.family, socket.kind, socket.protocol]));
     options::record(&socket, subject, context.container.side, into);
     if socket.family == libc::AF_UNIX {
@@ -142,7 +143,8 @@ fn record_tcp(socket: &Socket<'_>, subject: FactSubject, side: Side, into: &mut 
 }
 
 fn addresses(socket: &Socket<'_>) -> (Option<SocketAddr>, Option<SocketAddr>) {
-    let (own, peer) = (getsockname(socket.fd).ok(), getpeername(socket.fd).ok().flatten());
+    let own = getsockname(socket.fd).ok();
+    let peer = getpeername(socket.fd).ok().flatten();
     [own, peer].map(|address| address?.try_into().ok()).into()
 }
 
