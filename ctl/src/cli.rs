@@ -308,7 +308,9 @@ mod tests {
             let leaf = !command.has_subcommands();
             let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
             assert!(!leaf || help.contains("Examples:"), "no examples in {path}");
-            command.get_subcommands().for_each(|sub| check(sub, &path));
+            for sub in command.get_subcommands() {
+                check(sub, &path);
+            }
         }
         check(&Cli::command(), "");
     }

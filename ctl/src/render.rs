@@ -63,7 +63,9 @@ pub(crate) fn table(objects: &[Object], style: PrintOptions<'_>) -> String {
     let remarks: Vec<_> = objects.iter().map(|object| object.remark(style.now_ms)).collect();
     if !wide && remarks.iter().any(|remark| !remark.is_empty()) {
         heading.push("MESSAGE");
-        rows.iter_mut().zip(remarks).for_each(|(row, remark)| row.push(remark));
+        for (row, remark) in rows.iter_mut().zip(remarks) {
+            row.push(remark);
+        }
     }
     plain(if style.headers { &heading } else { &[] }, rows)
 }
@@ -96,7 +98,9 @@ pub(crate) fn row(object: &Object, style: PrintOptions<'_>) -> Vec<String> {
             }
         }
     }
-    cells.iter_mut().filter(|cell| cell.is_empty()).for_each(|cell| cell.push('-'));
+    for cell in cells.iter_mut().filter(|cell| cell.is_empty()) {
+        cell.push('-');
+    }
     cells
 }
 

@@ -170,7 +170,9 @@ fn add_containers(spec: &mut Node, group: &ServiceGroup<'_>, containers: Vec<(&S
     for name in awaited.filter_map(|(_, container)| container.find("name").cloned()).collect::<Vec<_>>() {
         others[0].1.push("dependsOn", name);
     }
-    others.into_iter().for_each(|(_, container)| spec.push("template.containers", container));
+    for (_, container) in others {
+        spec.push("template.containers", container);
+    }
 }
 
 fn document(origin: &Node, kind: &str, name: &str, namespace: &str) -> Node {

@@ -70,7 +70,9 @@ pub(crate) fn remove(dirs: &[PathBuf]) -> Result<()> {
 /// because a process that is frozen in any of them doesn't die.
 fn try_remove(dirs: &[PathBuf]) -> Result<bool> {
     let all: Vec<PathBuf> = dirs.iter().flat_map(|dir| tree(dir)).collect();
-    all.iter().for_each(|dir| thaw(dir));
+    for dir in all.iter() {
+        thaw(dir);
+    }
     process::kill(&processes(&all))?;
     for dir in all.iter().rev() {
         match fs::remove_dir(dir) {
@@ -139,7 +141,9 @@ mod tests {
     fn remove_kills_processes_and_child_cgroups() {
         let location = locate(&format!("dray-test-{}", std::process::id())).unwrap();
         let dirs: Vec<PathBuf> = location.dirs.iter().map(|dir| dir.join("node-1/inner")).collect();
-        dirs.iter().for_each(|dir| fs::create_dir_all(dir).unwrap());
+        for dir in dirs.iter() {
+            fs::create_dir_all(dir).unwrap();
+        }
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         for dir in &dirs {
             // A cpuset cgroup rejects processes until it has CPUs. Joining any one hierarchy is enough here.

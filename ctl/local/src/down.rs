@@ -145,9 +145,13 @@ fn remove_pins(resources: &HostResources) -> Result<()> {
 
 fn remove_files(dir: &Path, resources: &HostResources, retain: Retain) -> Result<()> {
     if record_file(dir).exists() {
-        files_of(dir, resources, retain).iter().try_for_each(|path| remove(path))?;
+        for path in files_of(dir, resources, retain).iter() {
+            remove(path)?;
+        }
     }
-    resources.mark.iter().try_for_each(|mark| remove(mark))?;
+    for mark in resources.mark.iter() {
+        remove(mark)?;
+    }
     if retain == Retain::Nothing {
         remove(&lock_file(dir))?;
         // Keep the directory if it contains unrelated files.

@@ -95,8 +95,10 @@ pub(crate) async fn wait(
     let deadline = Instant::now() + timeout;
     loop {
         let health = check_all(layout).await;
-        let mut dead = health.iter().filter(|(_, health)| **health == Health::Dead);
-        dead.try_for_each(|(member, _)| check_running(layout, *member))?;
+        let dead = health.iter().filter(|(_, health)| **health == Health::Dead);
+        for (member, _) in dead {
+            check_running(layout, *member)?;
+        }
         let missing = health.iter().filter(|(_, health)| !health.is_healthy());
         let missing = missing.map(|(member, _)| member.to_string()).collect::<Vec<_>>().join(", ");
         if missing.is_empty() {

@@ -41,7 +41,9 @@ fn ensure_key(layout: &Layout) -> Result<ClusterKey> {
             newest = key;
         }
     }
-    missing.iter().try_for_each(|file| newest.save(file))?;
+    for file in missing.iter() {
+        newest.save(file)?;
+    }
     Ok(newest)
 }
 

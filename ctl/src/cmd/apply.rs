@@ -148,7 +148,9 @@ async fn compare(args: &DiffArgs, connection: &Connection, out: &mut Printer) ->
     let client = connection.client()?;
     project::prepare(&client, &mut manifests, BuildPolicy::Never, out).await?;
     // Clear the etags so that a stale manifest can still be diffed.
-    manifests.workloads_mut().for_each(|workload| workload.metadata_mut().etag.clear());
+    for workload in manifests.workloads_mut() {
+        workload.metadata_mut().etag.clear();
+    }
     let options = ApplyRequest { validate_only: true, ..Default::default() };
     let mut changes = apply_manifests(&client, &manifests.all, options, out).await?;
     changes.retain(|result| change(result) != Change::Unchanged);

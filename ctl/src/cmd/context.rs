@@ -145,10 +145,9 @@ fn list(config: &ClientConfig, format: Format, out: &mut Printer) -> Result<()> 
     match format {
         Format::Data(encoding) => {
             let mut contexts = config.contexts.clone();
-            contexts
-                .values_mut()
-                .filter_map(|context| context.token.as_mut())
-                .for_each(|token| token.0 = "REDACTED".into());
+            for token in contexts.values_mut().filter_map(|context| context.token.as_mut()) {
+                token.0 = "REDACTED".into();
+            }
             out.data(encoding, &json!({ "currentContext": config.current(), "contexts": contexts }))?;
         }
         Format::Name => all.try_for_each(|(name, ..)| out.line(name))?,

@@ -56,7 +56,9 @@ pub(crate) fn run(args: &Args, connection: &Connection, out: &mut Printer) -> an
 
 /// Warns about the parts of the Compose project that the printed manifests omit.
 fn warn_about_omissions(args: &Args, project: &Project, out: &mut Printer) {
-    project.warnings.iter().for_each(|note| out.warning(note));
+    for note in project.warnings.iter() {
+        out.warning(note);
+    }
     for secret in project.secrets.iter().filter(|_| !args.show_secrets) {
         out.warning(format_args!("secret/{} omitted; use --show-secrets to print it", secret.name()));
     }

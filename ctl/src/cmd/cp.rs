@@ -87,7 +87,9 @@ pub(crate) async fn run(
         out.note("Interrupted. Files that were fully copied remain at the destination.");
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
-    warnings.iter().for_each(|warning| out.warning(printable(warning, "")));
+    for warning in warnings.iter() {
+        out.warning(printable(warning, ""));
+    }
     Ok(ExitCode::SUCCESS)
 }
 

@@ -207,7 +207,9 @@ impl<'a> LogPrinter<'a> {
 
     async fn run(mut self) -> anyhow::Result<()> {
         let copied = self.copy_all().await;
-        std::mem::take(&mut self.lines).finish().try_for_each(|line| self.print_line(&line))?;
+        for line in std::mem::take(&mut self.lines).finish() {
+            self.print_line(&line)?;
+        }
         // Add a newline so that the shell prompt starts on its own line.
         if let Some(stream) = self.mid_line.into_iter().find(|stream| is_terminal(*stream)) {
             self.out.borrow_mut().log(stream, b"\n")?;
@@ -255,7 +257,9 @@ impl<'a> LogPrinter<'a> {
                 }
                 Err(status) => return Err(CallError::from(status).into()),
             };
-            response.lines.iter().try_for_each(|line| self.print(line))?;
+            for line in response.lines.iter() {
+                self.print(line)?;
+            }
             // Resume the next stream where this one left off.
             let after = response.read.or(self.request.after);
             self.request = LogsRequest { after, tail_lines: None, since: None, ..self.request.clone() };

@@ -173,7 +173,9 @@ async fn create(
         results => results?,
     };
     if let [Applied::Workload(applied)] = &results[..] {
-        applied.warnings.iter().for_each(|warning| out.warning(warning));
+        for warning in applied.warnings.iter() {
+            out.warning(warning);
+        }
     }
     Ok(Ok(()))
 }

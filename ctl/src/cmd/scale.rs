@@ -56,7 +56,9 @@ pub(crate) async fn run(
         wanted.extend(scaled.workload.as_ref().map(WaitGoal::replica_count));
         let dry = dry_suffix(args.dry_run);
         out.line(format_args!("workload/{name} scaled to {}{dry}", args.replicas))?;
-        scaled.warnings.iter().for_each(|warning| out.warning(format_args!("workload/{name}: {warning}")));
+        for warning in scaled.warnings.iter() {
+            out.warning(format_args!("workload/{name}: {warning}"));
+        }
     }
     if args.wait.is_enabled() && !args.dry_run {
         wait_until_ready(client, wanted, out).await?;

@@ -233,6 +233,8 @@ async fn show(source: SecretRef, client: &Client, out: &mut Printer) -> anyhow::
             }
         }
     };
-    client.call(reveal).await?.values.values().try_for_each(|value| out.bytes(value))?;
+    for value in client.call(reveal).await?.values.values() {
+        out.bytes(value)?;
+    }
     Ok(ExitCode::SUCCESS)
 }

@@ -103,9 +103,9 @@ pub(crate) async fn run(
         let mut views = views(&before.items, &now.items);
         views.retain(|view| !args.names.is_empty() || scope.contains(view.task));
         show(args, &views, scope, out)?;
-        now.warnings.iter().for_each(|warning| {
+        for warning in now.warnings.iter() {
             out.warning(format_args!("statistics are missing for some tasks: {warning}"))
-        });
+        }
         if args.no_stream {
             return Ok(if now.warnings.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }

@@ -77,7 +77,9 @@ impl Settings {
             table.insert("underlay_ip".into(), address.to_string().into());
             listen_on(&mut table, address, AGENT_PORT);
         }
-        self.node_setting.iter().for_each(|one| merge(&mut table, &one.table));
+        for one in self.node_setting.iter() {
+            merge(&mut table, &one.table);
+        }
         Ok(table)
     }
 
@@ -86,7 +88,9 @@ impl Settings {
         if !base.contains_key("listen") || self.address.is_some() {
             listen_on(&mut base, address, SCHEDULER_PORT);
         }
-        self.scheduler_setting.iter().for_each(|one| merge(&mut base, &one.table));
+        for one in self.scheduler_setting.iter() {
+            merge(&mut base, &one.table);
+        }
         base
     }
 }

@@ -142,7 +142,9 @@ pub(crate) fn runs(workload: &wire::Workload, now_ms: u64) -> String {
             continue;
         };
         text.push_str(&format!("\nrun {}: last log lines of task/{}:\n", run.number, failure.task));
-        failure.last_logs.lines().for_each(|line| text.push_str(&format!("  | {line}\n")));
+        for line in failure.last_logs.lines() {
+            text.push_str(&format!("  | {line}\n"));
+        }
     }
     text
 }

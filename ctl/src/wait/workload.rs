@@ -108,7 +108,9 @@ pub(crate) async fn wait_until_ready(
     }
     let waiting = async |out: &mut Printer| watch_goals(client, &goals, out).await;
     let results = with_timeout(client, "waiting for the tasks to become ready", out, waiting).await?;
-    results.iter().for_each(|result| out.note(result));
+    for result in results.iter() {
+        out.note(result);
+    }
     Ok(())
 }
 

@@ -41,7 +41,9 @@ fn destination_follows_cp_semantics() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
-        ["from", "there"].iter().for_each(|name| fs::create_dir(path(name)).unwrap());
+        for name in ["from", "there"].iter() {
+            fs::create_dir(path(name)).unwrap();
+        }
         fs::write(path("old"), "old").unwrap();
         fs::write(path("from/file"), "text").unwrap();
         fs::hard_link(path("from/file"), path("from/same")).unwrap();

@@ -46,7 +46,9 @@ fn remove_at(parent: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
     let remove = || unless_gone(unlinkat(parent, name, AtFlags::REMOVEDIR).map_err(Into::into));
     remove().or_else(|_has_children_or_processes| {
         let dir = open_dir(parent, name)?;
-        children(&dir)?.iter().try_for_each(|child| remove_at(dir.as_fd(), child))?;
+        for child in children(&dir)?.iter() {
+            remove_at(dir.as_fd(), child)?;
+        }
         remove()
     })
 }

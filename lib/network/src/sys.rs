@@ -237,9 +237,13 @@ mod tests {
             assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
             let sender = PacketSocket::sender().unwrap();
             let keeper = PacketSocket::capture(LOOPBACK, None, 1 << 20).unwrap();
-            (0..3).for_each(|number| sender.send(LOOPBACK, &frame(number)).unwrap());
+            for number in 0..3 {
+                sender.send(LOOPBACK, &frame(number)).unwrap();
+            }
             keeper.stop_receiving().unwrap();
-            (3..6).for_each(|number| sender.send(LOOPBACK, &frame(number)).unwrap());
+            for number in 3..6 {
+                sender.send(LOOPBACK, &frame(number)).unwrap();
+            }
             assert_eq!(queued(&keeper), [0, 1, 2]);
         };
         thread::spawn(work).join().unwrap();

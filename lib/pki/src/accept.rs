@@ -155,7 +155,9 @@ mod tests {
         });
         let mut flood = |host: u8| {
             let from = IpAddr::from([127, 0, 0, host]);
-            (0..=HANDSHAKES_PER_ADDRESS).for_each(|_| handshakes.spawn(from, std::future::pending()));
+            for _ in 0..=HANDSHAKES_PER_ADDRESS {
+                handshakes.spawn(from, std::future::pending());
+            }
             (handshakes.0.len(), handshakes.0.back().unwrap().0 == from)
         };
         assert_eq!(flood(0), (HANDSHAKES_PER_ADDRESS, true));

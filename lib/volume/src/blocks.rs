@@ -30,7 +30,9 @@ impl BlockSet {
 
     /// Removes all blocks of another set.
     pub(crate) fn subtract(&mut self, other: &Self) {
-        self.words.iter_mut().zip(&other.words).for_each(|(word, bits)| *word &= !bits);
+        for (word, bits) in self.words.iter_mut().zip(&other.words) {
+            *word &= !bits;
+        }
     }
 
     /// Adds every block that overlaps the byte range.
@@ -53,7 +55,9 @@ impl BlockSet {
         if self.words.len() < other.words.len() {
             self.words.resize(other.words.len(), 0);
         }
-        self.words.iter_mut().zip(&other.words).for_each(|(word, bits)| *word |= bits);
+        for (word, bits) in self.words.iter_mut().zip(&other.words) {
+            *word |= bits;
+        }
     }
 
     /// Serializes the bitmap as little-endian words, its on-disk format.

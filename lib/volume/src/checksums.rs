@@ -138,7 +138,7 @@ fn add(key: &ChecksumKey, sums: &mut [u64], part_bytes: u64, mut offset: u64, mu
         let (here, rest) = data.split_at(data.len().min(to_usize(left_bytes)));
         let sum = &mut sums[to_usize(offset / part_bytes)];
         *sum = key.chain(*sum, offset, here);
-        offset = offset + here.len() as u64;
+        offset += here.len() as u64;
         data = rest;
     }
 }
@@ -155,7 +155,9 @@ mod tests {
     fn image(content: &[(u64, &[u8])]) -> File {
         let file = tempfile::tempfile().unwrap();
         file.set_len(SIZE).unwrap();
-        content.iter().for_each(|(offset, data)| file.write_all_at(data, *offset).unwrap());
+        for (offset, data) in content.iter() {
+            file.write_all_at(data, *offset).unwrap();
+        }
         file.sync_all().unwrap();
         file
     }

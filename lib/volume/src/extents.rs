@@ -112,7 +112,9 @@ mod tests {
         }
         let extents = |ranges: &[Range<u64>]| {
             let mut blocks = BlockSet::default();
-            ranges.iter().for_each(|range| blocks.insert(range.clone()));
+            for range in ranges.iter() {
+                blocks.insert(range.clone());
+            }
             let mut extents = Extents::new(&file, 16 * MIB);
             std::iter::from_fn(|| extents.next(&blocks).unwrap()).collect::<Vec<_>>()
         };

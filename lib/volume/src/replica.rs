@@ -227,7 +227,9 @@ impl LocalReplica {
         // A frozen task may be waiting, so the usual cases do without the syncs of two phases.
         let is_one_step = matches!(&holes[..], [holes] if holes.is_empty());
         if is_one_step || group.iter().all(|replica| !replica.has_snapshot) {
-            group.iter().try_for_each(|replica| replica.files.roll_forward())?;
+            for replica in group.iter() {
+                replica.files.roll_forward()?;
+            }
             return group.iter_mut().try_for_each(Self::finish_commit);
         }
 

@@ -187,7 +187,9 @@ mod tests {
         let mut stream = Vec::new();
         let mut writer = RecordWriter::new(&mut stream);
         writer.write(StreamRecord::Start { round: 0, size_bytes }).unwrap();
-        records.iter().for_each(|record| writer.write(*record).unwrap());
+        for record in records.iter() {
+            writer.write(*record).unwrap();
+        }
         writer.finish(true).unwrap();
         stream
     }
@@ -195,7 +197,9 @@ mod tests {
     fn content(size_bytes: u64, parts: &[(u64, u8)]) -> Vec<u8> {
         let file = tempfile::tempfile().unwrap();
         file.set_len(size_bytes).unwrap();
-        parts.iter().for_each(|(offset, byte)| file.write_all_at(&[*byte; 8192], *offset).unwrap());
+        for (offset, byte) in parts.iter() {
+            file.write_all_at(&[*byte; 8192], *offset).unwrap();
+        }
         let mut content = vec![0; usize::try_from(size_bytes).unwrap()];
         file.read_exact_at(&mut content, 0).unwrap();
         content

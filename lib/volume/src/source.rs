@@ -382,7 +382,9 @@ impl BlockSender {
     fn compare(&mut self, size_bytes: u64) -> Result<(), SendError> {
         let same = self.sent.matching_ranges(&self.image, &self.path, size_bytes)?;
         self.dirty.insert(0..size_bytes);
-        same.into_iter().for_each(|part| self.dirty.remove(part));
+        for part in same {
+            self.dirty.remove(part);
+        }
         Ok(())
     }
 

@@ -197,7 +197,9 @@ mod tests {
         let mut target = BlockReceiver::open(&path, 2 * SIZE).unwrap();
         let mut stream = Vec::new();
         let mut writer = RecordWriter::new(&mut stream);
-        records.iter().for_each(|record| writer.write(*record).unwrap());
+        for record in records.iter() {
+            writer.write(*record).unwrap();
+        }
         writer.finish(true).unwrap();
         (target.apply(&stream[..]), path.metadata().unwrap().len())
     }

@@ -56,9 +56,10 @@ pub fn negotiate(one: TransferPeer<'_>, other: TransferPeer<'_>) -> Result<u32, 
         if one.supported.newest < other.supported.newest { (one, other) } else { (other, one) };
     let newest = older.supported.newest;
     let needed = newer.supported.oldest;
-    match newest >= needed {
-        true => Ok(newest),
-        false => Err(NoCommonVersion { behind: older.node.clone(), newest, needed }),
+    if newest >= needed {
+        Ok(newest)
+    } else {
+        Err(NoCommonVersion { behind: older.node.clone(), newest, needed })
     }
 }
 

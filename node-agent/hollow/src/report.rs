@@ -48,9 +48,12 @@ impl Reported {
     }
 
     fn images(&mut self, assignment: &Assignment) -> Vec<ImageReport> {
-        let changed = assignment.images.values().filter(|image| match image.unused {
-            true => self.images.remove(&image.reference),
-            false => self.images.insert(image.reference.clone()),
+        let changed = assignment.images.values().filter(|image| {
+            if image.unused {
+                self.images.remove(&image.reference)
+            } else {
+                self.images.insert(image.reference.clone())
+            }
         });
         let report = |image: &dray_model::assignment::ImageAssignment| ImageReport {
             reference: image.reference.clone(),

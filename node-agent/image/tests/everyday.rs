@@ -41,7 +41,9 @@ fn detects_root_file_system_archives() {
 fn all_sparse_formats_keep_names_and_holes() {
     let dir = tempfile::tempdir().expect("directory");
     let file = File::create(dir.path().join("data.img")).expect("create");
-    (1..=70).for_each(|part| file.write_all_at(b"part", part * 200_000).expect("write"));
+    for part in 1..=70 {
+        file.write_all_at(b"part", part * 200_000).expect("write");
+    }
     file.set_len(16 << 20).expect("grow");
     let content = fs::read(dir.path().join("data.img")).expect("read");
     for format in ["gnu", "pax --sparse-version=0.0", "pax --sparse-version=0.1", "pax --sparse-version=1.0"]

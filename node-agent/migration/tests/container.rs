@@ -72,7 +72,9 @@ fn assert_resumes(container: &Container) {
 
 #[test]
 fn dumps_and_restores_container() {
-    freezers().iter().for_each(|top| dump_and_restore(Container::start_below(top, 16)));
+    for top in freezers().iter() {
+        dump_and_restore(Container::start_below(top, 16));
+    }
 }
 
 fn dump_and_restore(mut container: Container) {

@@ -59,7 +59,9 @@ impl Target {
             pages.clear();
         }
         let there: Ranges = pages.keys().map(|at| Span { start: *at, end: at + PAGE_BYTES }).collect();
-        found.dropped(&there).iter().for_each(|span| forget(pages, span));
+        for span in found.dropped(&there).iter() {
+            forget(pages, span);
+        }
         let files = tracker.files(found.pid);
         let mut keep = |batch: PageBatch<'_>| {
             tracker.record_sent(found.pid, batch);
@@ -73,7 +75,9 @@ impl Target {
             Ok(read) => {
                 assert_eq!(read.delivered.union(&read.zero).union(&read.unread), found.written);
                 assert!(!frozen || read.unread.is_empty(), "{:?}", read.unread);
-                read.zero.iter().chain(read.unread.iter()).for_each(|span| forget(pages, span));
+                for span in read.zero.iter().chain(read.unread.iter()) {
+                    forget(pages, span);
+                }
                 tracker.record_zero(found.pid, &read.zero);
                 tracker.mark_dirty(found.pid, &read.unread);
             }
@@ -150,7 +154,9 @@ fn assert_pages_equal(
 
 fn forget(pages: &mut BTreeMap<u64, Vec<u8>>, span: Span) {
     let gone: Vec<u64> = pages.range(span.start..span.end).map(|(at, _)| *at).collect();
-    gone.iter().for_each(|at| drop(pages.remove(at)));
+    for at in gone.iter() {
+        pages.remove(at);
+    }
 }
 
 /// Returns the indices of the pages in `of` within the 64-page mapping at `start`.

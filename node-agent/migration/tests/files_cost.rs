@@ -87,10 +87,14 @@ fn measure(files: usize, bytes: usize, changed: &[usize]) {
     assert_eq!(first.data_bytes, (files * bytes) as u64);
     pair.sync();
     pair.round("live, nothing changed", TreeState::Live);
-    changed.iter().for_each(|number| modify_file(tree.path(), *number, 1));
+    for number in changed.iter() {
+        modify_file(tree.path(), *number, 1);
+    }
     pair.round("live", TreeState::Live);
     pair.sync();
-    changed.iter().for_each(|number| modify_file(tree.path(), *number, 2));
+    for number in changed.iter() {
+        modify_file(tree.path(), *number, 2);
+    }
     let last = pair.round("frozen", TreeState::Frozen);
     assert!(last.data_bytes <= 65_536 * changed.len() as u64);
     pair.round("frozen, after the dump", TreeState::Frozen);

@@ -61,9 +61,9 @@ impl Overlay {
         let here = at("lower").join(myself.strip_prefix("/").unwrap());
         fs::create_dir_all(here.parent().unwrap()).unwrap();
         fs::copy(&myself, here).unwrap();
-        ["upper", "work", "merged", "lower/data"]
-            .iter()
-            .for_each(|name| fs::create_dir_all(at(name)).unwrap());
+        for name in ["upper", "work", "merged", "lower/data"].iter() {
+            fs::create_dir_all(at(name)).unwrap();
+        }
         fs::write(at("lower/data/lower"), vec![1; 50_000]).unwrap();
         let lower = at("lower");
         let upper = at("upper");

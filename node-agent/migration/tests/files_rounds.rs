@@ -86,12 +86,16 @@ fn between_rounds(home: &str, seed: u64, rounds: &[u16]) {
     let mut mutator = Mutator::new(tree.path(), seed);
     let mut pair = Pair::of(tree.path());
     for changes in rounds {
-        (0..*changes).for_each(|_| mutator.change());
+        for _ in 0..*changes {
+            mutator.change();
+        }
         let sent = pair.round(TreeState::Live);
         assert_eq!(sent.skipped, 0);
         assert_same(pair.copy.path(), tree.path());
     }
-    (0..5).for_each(|_| mutator.change());
+    for _ in 0..5 {
+        mutator.change();
+    }
     pair.finish(tree.path());
 }
 
@@ -105,12 +109,16 @@ fn cut_rounds(home: &str, seed: u64, rounds: &[(u16, u32)]) {
     let mut mutator = Mutator::new(tree.path(), seed);
     let mut pair = Pair::of(tree.path());
     for (changes, steps) in rounds {
-        (0..*changes).for_each(|_| mutator.change());
+        for _ in 0..*changes {
+            mutator.change();
+        }
         pair.partial_round(*steps);
     }
     pair.round(TreeState::Live);
     assert_same(pair.copy.path(), tree.path());
-    (0..5).for_each(|_| mutator.change());
+    for _ in 0..5 {
+        mutator.change();
+    }
     pair.finish(tree.path());
 }
 
@@ -209,7 +217,9 @@ fn inode_table_shows_every_change() {
     for seed in 0..24 {
         let (tree, pair) = layer.tree();
         let mut mutator = Mutator::new(tree.path(), seed);
-        (0..150).for_each(|_| mutator.change());
+        for _ in 0..150 {
+            mutator.change();
+        }
         cases.push((mutator, pair, tree));
     }
     settle();
@@ -254,7 +264,9 @@ fn quiet_directories_are_not_listed_but_keep_their_links() {
 #[test]
 fn truncated_stream_poisons_transfer() {
     let tree = TempDir::new().unwrap();
-    (0..9).for_each(|number| fs::write(tree.path().join(number.to_string()), [number; 5000]).unwrap());
+    for number in 0..9 {
+        fs::write(tree.path().join(number.to_string()), [number; 5000]).unwrap();
+    }
     let mut source = TreeSender::open(tree.path()).unwrap();
     let mut stream = Vec::new();
     source.send(&mut stream, TreeState::Live, &[]).unwrap();

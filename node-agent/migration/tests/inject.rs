@@ -58,7 +58,9 @@ fn spin() {
         let mut state = (1_u64, [1.0_f64; 8]);
         for _ in 0..2_000_000 {
             state.0 = state.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            state.1.iter_mut().for_each(|value| *value = *value * 1.000_000_1 + 0.5);
+            for value in state.1.iter_mut() {
+                *value = *value * 1.000_000_1 + 0.5;
+            }
         }
         format!("{state:?}")
     };
@@ -170,7 +172,9 @@ fn sleep_resumes_with_remaining_time() {
 fn computation_is_undisturbed() {
     let mut program = TestProcess::start("spin");
     for _ in 0..5 {
-        (0..20).for_each(|_| assert!(injected_pid(program.pid()) > 0));
+        for _ in 0..20 {
+            assert!(injected_pid(program.pid()) > 0);
+        }
         program.expect_line("good");
     }
 }
@@ -188,7 +192,9 @@ fn threads_resume() {
 fn injection_bypasses_seccomp() {
     let mut program = TestProcess::start("confined");
     thread::sleep(Duration::from_millis(50));
-    (0..10).for_each(|_| assert!(injected_pid(program.pid()) > 0));
+    for _ in 0..10 {
+        assert!(injected_pid(program.pid()) > 0);
+    }
     program.send_line("go");
     program.expect_line("alive");
 }
@@ -213,7 +219,9 @@ fn stopped_process_stays_stopped() {
     thread::sleep(Duration::from_millis(20));
     assert_eq!(state(program.pid()), "T");
     kill(pid, Signal::SIGCONT).expect("continue");
-    (0..50).for_each(|_| program.expect_line("received 2000"));
+    for _ in 0..50 {
+        program.expect_line("received 2000");
+    }
 }
 
 #[test]
@@ -228,7 +236,9 @@ fn sigstop_is_deferred_until_after_injection() {
     thread::sleep(Duration::from_millis(20));
     assert_eq!(state(program.pid()), "T");
     kill(pid, Signal::SIGCONT).expect("continue");
-    (0..50).for_each(|_| program.expect_line("received 2000"));
+    for _ in 0..50 {
+        program.expect_line("received 2000");
+    }
 }
 
 #[test]
@@ -316,7 +326,9 @@ fn panic_leaves_tracee_running() {
         })
     });
     assert!(panicked.join().is_err());
-    (0..50).for_each(|_| program.expect_line("received 2000"));
+    for _ in 0..50 {
+        program.expect_line("received 2000");
+    }
 }
 
 #[test]
@@ -327,7 +339,9 @@ fn rejects_frozen_process() {
     cgroup.freeze();
     let refused = inject_syscalls(program.pid(), inject_getpid);
     cgroup.0.thaw().expect("thaw");
-    (0..50).for_each(|_| program.expect_line("received 2000"));
+    for _ in 0..50 {
+        program.expect_line("received 2000");
+    }
     assert!(matches!(refused, Err(InjectError::Busy { .. })), "{refused:?}");
 }
 
@@ -411,7 +425,9 @@ fn helper_child_reports_errors() {
 fn seccomp_applies_until_tracee_stops() {
     let program = TestProcess::start("filtered");
     let before = status(program.pid(), "Umask");
-    (0..500).for_each(|_| assert!(injected_pid(program.pid()) > 0));
+    for _ in 0..500 {
+        assert!(injected_pid(program.pid()) > 0);
+    }
     assert_eq!(status(program.pid(), "Umask"), before);
 }
 

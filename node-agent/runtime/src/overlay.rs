@@ -130,7 +130,9 @@ impl Overlay {
             |key, value: &str| fsconfig_set_string(context, key, value).context(format_args!("set {key}"));
         set("upperdir", &format!("{writable}/upper"))?;
         set("workdir", &format!("{writable}/work"))?;
-        PORTABLE_OPTIONS.into_iter().try_for_each(|(key, value)| set(key, value))?;
+        for (key, value) in PORTABLE_OPTIONS {
+            set(key, value)?;
+        }
         // With an idmap, host root is unmapped in the upper directory. Mount as the container's root, or the
         // kernel cannot create the work directory and silently makes the mount read-only.
         Ok(as_owner(self.owner, || fsconfig_create(context)).context("create the superblock")?)

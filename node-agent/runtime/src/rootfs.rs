@@ -139,7 +139,9 @@ fn prepare_steps(
 ) -> Result<MountSteps, RootfsError> {
     let plans = plan_mounts(bundle.spec.mounts().as_deref().unwrap_or_default())?;
     let mut steps = MountSteps::default();
-    plans.into_iter().filter(which).try_for_each(|plan| prepare_mount(bundle, plan, userns, &mut steps))?;
+    for plan in plans.into_iter().filter(which) {
+        prepare_mount(bundle, plan, userns, &mut steps)?;
+    }
     Ok(steps)
 }
 

@@ -184,7 +184,9 @@ impl Shim {
         }
         let end = ShimReply::Done { state: Box::new(self.state) };
         // Ignore send errors: a waiter may have disconnected.
-        self.shutdown_waiters.iter().for_each(|peer| drop(peer.send(&end)));
+        for peer in self.shutdown_waiters.iter() {
+            let _ = peer.send(&end);
+        }
         Ok(())
     }
 

@@ -28,7 +28,9 @@ fn removes_tree_deeper_than_stack_and_fd_limit() {
         directory = openat(&directory, name, OFlags::DIRECTORY, Mode::empty()).expect("open");
         // Add siblings at some levels, which are found when the directory is reopened.
         if level % 100 == 0 {
-            ["a", "z"].iter().for_each(|name| mkdirat(&directory, *name, Mode::RWXU).expect("a directory"));
+            for name in ["a", "z"].iter() {
+                mkdirat(&directory, *name, Mode::RWXU).expect("a directory");
+            }
             drop(openat(&directory, "a/file", OFlags::CREATE, Mode::empty()).expect("a file"));
         }
     }

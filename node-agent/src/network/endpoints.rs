@@ -196,7 +196,9 @@ impl EndpointResolver<'_> {
 
     async fn set_endpoint(&self, address: Ipv4Addr, node: Ipv4Addr, misses: Vec<EndpointMiss>) {
         warn(address, self.network.set_endpoint(address, node).await);
-        misses.iter().for_each(|miss| warn(address, self.network.resolve_miss(miss)));
+        for miss in misses.iter() {
+            warn(address, self.network.resolve_miss(miss));
+        }
     }
 
     /// Tells the scheduler which addresses were added to or removed from the location subscription. While

@@ -38,9 +38,10 @@ pub(super) async fn get(
         }
     };
     let status = answer.map_err(|_| failure(format!("no valid HTTP response from :{port}{path}")))?.status();
-    match status.is_success() || status.is_redirection() {
-        true => Ok(()),
-        false => Err(failure(format!("HTTP {} from :{port}{path}", status.as_u16()))),
+    if status.is_success() || status.is_redirection() {
+        Ok(())
+    } else {
+        Err(failure(format!("HTTP {} from :{port}{path}", status.as_u16())))
     }
 }
 

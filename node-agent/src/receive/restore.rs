@@ -270,7 +270,9 @@ impl PreparedRestore {
                 let _none = live(machine, &member).map(|(container, _)| container.release());
                 continue;
             }
-            reported.health.iter().for_each(|health| save_health(machine, &member, health));
+            for health in reported.health.iter() {
+                save_health(machine, &member, health);
+            }
             let (container, _) = live(machine, &member).map_err(|error| member.error_context(error))?;
             let events = watch_sidecar(&self.target.lifecycle, member.clone(), &container)?;
             self.sidecars.push(Sidecar { member, container, events });

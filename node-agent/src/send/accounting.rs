@@ -236,7 +236,9 @@ mod tests {
                 })
                 .collect();
             let invalidations = self.accounting.record_scan(&scan);
-            invalidations.into_iter().for_each(|word| self.invalidate(word));
+            for word in invalidations {
+                self.invalidate(word);
+            }
         }
 
         fn send(&mut self, process: u32) {

@@ -175,9 +175,9 @@ mod tests {
     fn unknown_task_gets_the_median() {
         let history = MigrationHistory::default();
         check(&history, "web-0", 180.0);
-        [("web-0", 70), ("db-0", 3_000), ("tiny-0", 10)]
-            .iter()
-            .for_each(|(name, took)| froze(&history, name, *took));
+        for (name, took) in [("web-0", 70), ("db-0", 3_000), ("tiny-0", 10)].iter() {
+            froze(&history, name, *took);
+        }
         check(&history, "db-0", 3_000.0);
         check(&history, "new-0", 70.0);
     }

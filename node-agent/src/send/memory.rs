@@ -89,7 +89,9 @@ impl MemorySender {
             self.send_invalidation(invalidation)?;
         }
         self.has_new_memfds |= !new_memfds.is_empty();
-        new_memfds.into_iter().try_for_each(|memfd| self.send_control(Message::Memfd(memfd)))?;
+        for memfd in new_memfds {
+            self.send_control(Message::Memfd(memfd))?;
+        }
         Ok(self.accounting.pending_bytes())
     }
 

@@ -114,9 +114,10 @@ impl Precopy {
                 }
                 PrecopyAction::Freeze | PrecopyAction::Force if self.should_postpone_freeze(&state)? => {
                     let pause = self.blockers.pause();
-                    match self.converge.is_precopy() {
-                        true => self.round(&mut state, pause)?,
-                        false => self.sleep(pause)?,
+                    if self.converge.is_precopy() {
+                        self.round(&mut state, pause)?
+                    } else {
+                        self.sleep(pause)?
                     }
                 }
 

@@ -88,7 +88,9 @@ pub(crate) fn resume(machine: &Machine, id: &InstanceId) -> Result<()> {
 /// Prepares a frozen container to resume: waits for CRIU's ptrace to detach, takes the container's sockets
 /// out of `TCP_REPAIR` mode and restores its CPU quota.
 fn repair(machine: &Machine, id: &InstanceId) -> Result<()> {
-    active_containers(machine, id)?.iter().try_for_each(|member| repair_container(machine, member))?;
+    for member in active_containers(machine, id)?.iter() {
+        repair_container(machine, member)?;
+    }
     super::handover::roll_back(machine, id)?;
     lift_throttle(machine, id)
 }

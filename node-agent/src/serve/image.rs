@@ -92,7 +92,9 @@ fn import_archive(
         }
         return Err(error);
     }
-    imported.iter().for_each(|image| images.pending_imports.insert(pinned(image).to_string()));
+    for image in imported.iter() {
+        images.pending_imports.insert(pinned(image).to_string());
+    }
     Ok(imported)
 }
 

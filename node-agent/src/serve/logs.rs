@@ -172,7 +172,9 @@ mod tests {
         let mut read = None;
         while let Ok(response) = responses.try_recv() {
             let response = response.unwrap();
-            response.lines.iter().for_each(|line| text += &String::from_utf8_lossy(&line.text));
+            for line in response.lines.iter() {
+                text += &String::from_utf8_lossy(&line.text);
+            }
             read = response.read;
         }
         (text.replace('\n', " ").trim().to_owned(), read.map(|read| read.at_ms / 1000 % 60))

@@ -226,9 +226,10 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
             Err(error) => failures.push(format!("{holder}: {error:#}")),
         }
     }
-    match failures.is_empty() {
-        true => bail!("no available node has image {reference}"),
-        false => bail!("failed to fetch image {reference}: {}", failures.join("; ")),
+    if failures.is_empty() {
+        bail!("no available node has image {reference}")
+    } else {
+        bail!("failed to fetch image {reference}: {}", failures.join("; "))
     }
 }
 

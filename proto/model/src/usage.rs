@@ -180,7 +180,9 @@ impl UsageHistory {
     /// Caps the usage history at what a task can plausibly demand on a node with this capacity.
     pub fn clamp(&mut self, capacity: ResourceAmounts) {
         let most = UNMET_DEMAND_FACTOR * capacity.cpu_millis as f32 / 1000.0;
-        self.fine.iter_mut().chain(&mut self.coarse).for_each(|cores| *cores = cores.min(most));
+        for cores in self.fine.iter_mut().chain(&mut self.coarse) {
+            *cores = cores.min(most);
+        }
         self.peak_bytes = self.peak_bytes.min(capacity.memory_bytes);
     }
 

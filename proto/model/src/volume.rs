@@ -143,9 +143,10 @@ impl FromStr for VolumeDir {
         // It names a directory, so it must not lead out of its parent.
         let is_fine = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'@');
         let begins_well = text.bytes().next().is_some_and(|byte| byte.is_ascii_alphanumeric());
-        match begins_well && text.len() < 256 && text.bytes().all(is_fine) {
-            true => Ok(VolumeDir(text.into())),
-            false => Err(IdError::VolumeDir { text: text.into() }),
+        if begins_well && text.len() < 256 && text.bytes().all(is_fine) {
+            Ok(VolumeDir(text.into()))
+        } else {
+            Err(IdError::VolumeDir { text: text.into() })
         }
     }
 }

@@ -16,9 +16,10 @@ use dray_model::ids::Epoch;
 /// Fails if the JSON is malformed, or the task has no container.
 pub fn subject_from_json(json: &[u8]) -> Result<CheckpointSubject, ValidationError> {
     let subject: CheckpointSubject = from_json(json, "subject")?;
-    match subject.spec.template.containers.is_empty() {
-        true => Err(ValidationError::field("subject", "has no containers")),
-        false => Ok(subject),
+    if subject.spec.template.containers.is_empty() {
+        Err(ValidationError::field("subject", "has no containers"))
+    } else {
+        Ok(subject)
     }
 }
 

@@ -126,7 +126,9 @@ mod tests {
 
     fn observe(admission: &mut Admission, has_leader: bool, times_ms: std::ops::Range<u64>) {
         let state = two_nodes();
-        times_ms.step_by(100).for_each(|now_ms| admission.observe(&state, has_leader, now_ms));
+        for now_ms in times_ms.step_by(100) {
+            admission.observe(&state, has_leader, now_ms);
+        }
     }
 
     #[test]

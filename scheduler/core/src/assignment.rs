@@ -230,9 +230,10 @@ fn migration_assignment(
             ..volume_assignment(volume)
         })
     };
-    let volumes = match migration.is_undecided() {
-        true => state.carried_volumes(&task.id).filter_map(copy).collect(),
-        false => incoming.volumes,
+    let volumes = if migration.is_undecided() {
+        state.carried_volumes(&task.id).filter_map(copy).collect()
+    } else {
+        incoming.volumes
     };
     Some(MigrationAssignment {
         migration: migration.id,

@@ -392,7 +392,9 @@ impl RaftReplica {
         if !ready.snapshot().is_empty() {
             self.restore(ready.snapshot().clone(), effects)?;
         }
-        ready.take_committed_entries().iter().try_for_each(|entry| self.apply_entry(entry, effects))?;
+        for entry in ready.take_committed_entries().iter() {
+            self.apply_entry(entry, effects)?;
+        }
         self.raw.mut_store().append(ready.entries());
         effects.persist.entries = ready.entries().iter().map(log_entry).collect();
         if let Some(hard_state) = ready.hs() {
@@ -413,7 +415,9 @@ impl RaftReplica {
             self.raw.mut_store().set_commit(commit);
         }
         effects.messages.extend(self.envelopes(light.take_messages()));
-        light.take_committed_entries().iter().try_for_each(|entry| self.apply_entry(entry, effects))?;
+        for entry in light.take_committed_entries().iter() {
+            self.apply_entry(entry, effects)?;
+        }
         // A removed scheduler may be gone after a restart, so the commit of its removal must not need its vote.
         if self.reconfigure()? {
             effects.persist.hard_state = Some(self.raw.store().hard_state().encode_to_vec());

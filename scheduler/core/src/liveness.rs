@@ -261,10 +261,7 @@ impl LivenessTracker {
         let total = state.witnesses().known_at(acked_generation).count();
         let later = state.witnesses().known_at(acked_generation).zip(&counts[counts.len() - total..]);
         later.into_iter().all(|(witnesses, WitnessCounts { total, in_contact })| {
-            match witnesses.contains(&silent.name) {
-                true => 2 * in_contact >= *total,
-                false => 2 * in_contact > *total,
-            }
+            if witnesses.contains(&silent.name) { 2 * in_contact >= *total } else { 2 * in_contact > *total }
         })
     }
 
@@ -377,9 +374,9 @@ mod tests {
 
         /// Sends a heartbeat every second from `from_ms` to `to_ms`.
         fn heartbeat_between(&mut self, node: &str, from_ms: u64, to_ms: u64) {
-            (from_ms..=to_ms)
-                .step_by(1000)
-                .for_each(|at| assert_eq!(self.heartbeat(node, at), HeartbeatAction::Acknowledge));
+            for at in (from_ms..=to_ms).step_by(1000) {
+                assert_eq!(self.heartbeat(node, at), HeartbeatAction::Acknowledge);
+            }
         }
 
         fn lost(&mut self, now_ms: u64) -> Vec<String> {

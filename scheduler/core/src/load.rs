@@ -65,7 +65,9 @@ impl Demand {
     }
 
     fn add(&mut self, other: &Demand, sign: f32) {
-        self.cpu.iter_mut().zip(&other.cpu).for_each(|(sum, cores)| *sum += sign * cores);
+        for (sum, cores) in self.cpu.iter_mut().zip(&other.cpu) {
+            *sum += sign * cores;
+        }
         self.memory_bytes += sign * other.memory_bytes;
     }
 }

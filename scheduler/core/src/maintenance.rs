@@ -252,9 +252,10 @@ fn status(state: &State, running: &Maintenance, node: &Node, seen: &Observation,
         (MaintenanceStep::Command, None) => StepStatus::Waiting(or_hazard(format!("{name} doesn't respond"))),
         (_, Some(AgentAnswer::HookPending(task))) => {
             let message = format!("the hook hasn't moved the floating IP of {task} yet");
-            match elapsed >= spec.connections_timeout {
-                true => StepStatus::Failed(format!("{message}; see `clusterctl get events`, and resume")),
-                false => StepStatus::Waiting(message),
+            if elapsed >= spec.connections_timeout {
+                StepStatus::Failed(format!("{message}; see `clusterctl get events`, and resume"))
+            } else {
+                StepStatus::Waiting(message)
             }
         }
         (MaintenanceStep::Connections, Some(AgentAnswer::Busy(_)))

@@ -43,7 +43,9 @@ pub(crate) fn run(state: &mut State, op: Op) -> Result<Reply, Refusal> {
 /// nodes.
 pub(crate) fn cluster(nodes: u8) -> State {
     let mut state = State::new("10.88.0.0/16".parse().unwrap());
-    (1..=nodes).for_each(|number| join(&mut state, number));
+    for number in 1..=nodes {
+        join(&mut state, number);
+    }
     let members = state.nodes().keys().cloned().collect();
     run(&mut state, Op::ChooseWitnesses { members }).unwrap();
     let since = state.witnesses().since();

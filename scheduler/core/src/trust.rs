@@ -267,9 +267,12 @@ impl Machine {
     fn other_address(&self, allowed: &Machine) -> Option<String> {
         let Machine { peer_address, underlay_ip, .. } = self;
         let differs = (peer_address, underlay_ip) != (&allowed.peer_address, &allowed.underlay_ip);
-        differs.then(|| match peer_address.ip() == *underlay_ip {
-            true => format!("the address {peer_address}"),
-            false => format!("the addresses {peer_address} and {underlay_ip}"),
+        differs.then(|| {
+            if peer_address.ip() == *underlay_ip {
+                format!("the address {peer_address}")
+            } else {
+                format!("the addresses {peer_address} and {underlay_ip}")
+            }
         })
     }
 

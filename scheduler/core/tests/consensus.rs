@@ -320,7 +320,9 @@ fn state_survives_full_restart() {
         trio.at(leader).propose(&register(number)).unwrap();
         trio.settle().unwrap();
     }
-    (1..=3).for_each(|id| trio.restart(id));
+    for id in 1..=3 {
+        trio.restart(id);
+    }
     let leader = trio.leader();
     assert_eq!(trio.replicas[&leader].state().nodes().len(), 33);
     let ticket = trio.at(leader).propose(&cordon("node-7")).unwrap();
@@ -419,7 +421,9 @@ fn intact_voter_rejects_restored_fork() {
         let mut trio = TestCluster::new();
         trio.register(0..2);
         let copies = trio.disks.clone();
-        (1..=3).for_each(|id| trio.restart(id));
+        for id in 1..=3 {
+            trio.restart(id);
+        }
         trio.register(2..8);
         trio.partitioned.insert(3);
         for id in [1, 2] {
@@ -483,7 +487,9 @@ fn scheduler_elected_before_its_removal_steps_down() {
     let mut trio = TestCluster::new();
     trio.at(1).propose(&remove(2)).unwrap();
     let appends = trio.at(1).ready().unwrap().unwrap().early;
-    appends.iter().filter(|append| append.to == 2).for_each(|append| trio.at(2).step(&append.bytes).unwrap());
+    for append in appends.iter().filter(|append| append.to == 2) {
+        trio.at(2).step(&append.bytes).unwrap();
+    }
     trio.partitioned.insert(1);
     trio.tick(60);
     assert!(trio.at(2).state().members().removed().contains(&2) && trio.at(2).leader().is_none());

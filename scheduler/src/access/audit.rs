@@ -273,7 +273,9 @@ mod tests {
         append(&mut log, "bob", 1, 1).unwrap();
         append(&mut log, "cid", 1, 40_000).unwrap();
         assert_eq!(users(&log, 0), ["ann", "bob", "cid"]);
-        (2..200).for_each(|day| append(&mut log, "ann", 1, day).unwrap());
+        for day in 2..200 {
+            append(&mut log, "ann", 1, day).unwrap();
+        }
         assert_eq!(log.dir.files().unwrap().len(), DAYS_KEPT);
     }
 }

@@ -212,11 +212,9 @@ impl Caller {
     }
 
     async fn append(&self, mut entry: Entry) -> Result<(), Status> {
-        entry
-            .objects
-            .iter_mut()
-            .chain([&mut entry.detail])
-            .for_each(|text| shorten(text, AUDIT_TEXT_BYTES_MAX));
+        for text in entry.objects.iter_mut().chain([&mut entry.detail]) {
+            shorten(text, AUDIT_TEXT_BYTES_MAX);
+        }
         let entry = Entry {
             scheduler: self.cluster.id(),
             user: self.identity.name.clone(),

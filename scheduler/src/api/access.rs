@@ -74,7 +74,9 @@ impl Api {
         let Some(caller) = &self.caller else { return Ok(()) };
 
         caller.recheck()?;
-        objects.iter().try_for_each(|object| self.check_object(object))?;
+        for object in objects.iter() {
+            self.check_object(object)?;
+        }
         caller.audit(objects, detail).await
     }
 

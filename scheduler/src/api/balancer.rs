@@ -78,7 +78,9 @@ impl BalancerService for Api {
         let workload: Option<WorkloadName> = parse_optional(&workload, "workload")?;
         let named: BTreeSet<NodeName> =
             nodes.iter().map(|node| parse_field(node, "nodes")).collect::<Result<_, _>>()?;
-        workload.iter().try_for_each(|name| self.check_object(&format!("workload/{name}")))?;
+        for name in workload.iter() {
+            self.check_object(&format!("workload/{name}"))?;
+        }
         let visible = self.namespaces();
         self.read_barrier().await?;
         let list = |state: &State, metrics: &Metrics, now_ms| {

@@ -122,7 +122,9 @@ impl ContainerService for Api {
         if names.len() > DOCUMENTS_MAX {
             return Err(invalid("names", format!("must have at most {DOCUMENTS_MAX} names")));
         }
-        names.iter().try_for_each(|name| self.check_object(&format!("task/{name}")))?;
+        for name in names.iter() {
+            self.check_object(&format!("task/{name}"))?;
+        }
         let by_node = self.read(|state| running_by_node(state, names, visible.as_ref())).await??;
         let mut responses =
             stream::iter(by_node).map(|tasks| self.stats_of_node(tasks)).buffer_unordered(STATS_NODES_MAX);

@@ -305,7 +305,7 @@ impl Api {
                 break;
             }
             let object: K = view.render(id, record);
-            bytes = bytes + object.encoded_len();
+            bytes += object.encoded_len();
             last = Some(id);
             items.push(object);
         }

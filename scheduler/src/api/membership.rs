@@ -65,9 +65,10 @@ impl Api {
         }
         let id = other.id;
         let is_empty = other.cluster_id.is_empty();
-        let change = match is_empty {
-            true => MembershipChange::Add { id, address, nonce: other.nonce },
-            false => MembershipChange::SetAddress { id, address },
+        let change = if is_empty {
+            MembershipChange::Add { id, address, nonce: other.nonce }
+        } else {
+            MembershipChange::SetAddress { id, address }
         };
         // The quorum for the change may include the member that has moved.
         if !is_empty && !request.validate_only {

@@ -120,7 +120,7 @@ impl Api {
                 return Err(refused);
             }
             chosen = again;
-            attempts = attempts + 1;
+            attempts += 1;
         }
     }
 

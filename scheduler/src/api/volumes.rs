@@ -294,7 +294,9 @@ impl Kind for wire::Volume {
         let measured = join_all(dirs.into_iter().map(|(node, dirs)| api.measure(node, dirs))).await;
         let mut usage: BTreeMap<_, _> =
             measured.into_iter().flatten().flat_map(|response| response.usage).collect();
-        volumes.iter_mut().for_each(|volume| volume.usage = usage.remove(&volume.directory));
+        for volume in volumes.iter_mut() {
+            volume.usage = usage.remove(&volume.directory);
+        }
     }
 }
 

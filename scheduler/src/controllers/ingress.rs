@@ -107,7 +107,9 @@ impl IngressController {
         let sites = Site::all(state).map(|site| (site.section(), self.render(state, &site)));
         let sections: Vec<_> =
             [(caddyfile::OPTIONS.to_owned(), Ok((options, None)))].into_iter().chain(sites).collect();
-        sections.iter().for_each(|(name, _)| new.keep(state, &old, name));
+        for (name, _) in sections.iter() {
+            new.keep(state, &old, name);
+        }
         for (name, rendered) in sections {
             let admitted = rendered.and_then(|(text, pem)| {
                 Ok(new.with(&name, &text, pem.as_ref())?.map(|next| (next, text, pem)))

@@ -255,7 +255,9 @@ async fn fetch_log_tail(
         let mut responses = agents.peer_client(node, address)?.logs(request).await?.into_inner();
         let mut tail = String::new();
         while let Some(response) = responses.message().await? {
-            response.lines.iter().for_each(|line| tail.push_str(&String::from_utf8_lossy(&line.text)));
+            for line in response.lines.iter() {
+                tail.push_str(&String::from_utf8_lossy(&line.text));
+            }
         }
         if !tail.trim().is_empty() {
             let from =

@@ -21,7 +21,9 @@ pub async fn run(cluster: Cluster, sessions: SessionRegistry) {
                 affected.checkpoints.then(|| cluster.handle().view(CheckpointAssignments::of));
             for batch in sessions.affected_sessions(&affected, checkpoint_assignments).chunks(WAKE_BATCH_SIZE)
             {
-                batch.iter().for_each(|session| session.notify_one());
+                for session in batch.iter() {
+                    session.notify_one();
+                }
                 yield_now().await;
             }
         }

@@ -163,9 +163,10 @@ impl SessionRegistry {
             nodes.extend(checkpoint_assignments.changed_since(&term.checkpoint_assignments).cloned());
             term.checkpoint_assignments = Arc::new(checkpoint_assignments);
         }
-        match affected.all {
-            true => term.sessions.values().map(|open| open.changed.clone()).collect(),
-            false => nodes.iter().filter_map(|n| Some(term.sessions.get(n)?.changed.clone())).collect(),
+        if affected.all {
+            term.sessions.values().map(|open| open.changed.clone()).collect()
+        } else {
+            nodes.iter().filter_map(|n| Some(term.sessions.get(n)?.changed.clone())).collect()
         }
     }
 

@@ -74,9 +74,12 @@ async fn fetch(leader: Channel, detail: UsageDetail<'_>) -> Result<Vec<NodeUsage
 pub(crate) fn usage_response(cluster: &Cluster, request: UsageRequest) -> Vec<NodeUsageReport> {
     let wanted: BTreeSet<&str> = request.nodes.iter().map(String::as_str).collect();
     cluster.with_metrics(|state, metrics, now_ms| {
-        let report = |node| match request.totals_only {
-            true => Some((&NodeUsage { other: metrics.total(node, now_ms)?, ..NodeUsage::default() }).into()),
-            false => Some(report_with_histories(&metrics.of_node(state, node, now_ms)?)),
+        let report = |node| {
+            if request.totals_only {
+                Some((&NodeUsage { other: metrics.total(node, now_ms)?, ..NodeUsage::default() }).into())
+            } else {
+                Some(report_with_histories(&metrics.of_node(state, node, now_ms)?))
+            }
         };
         state
             .nodes()

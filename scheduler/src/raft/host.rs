@@ -386,9 +386,13 @@ impl Host {
                 () = yield_now(), if has_more => {}
             }
             let effects = self.process_ready()?;
-            self.initialize_waiters.drain(..).for_each(|reply| drop(reply.send(Ok(()))));
+            for reply in self.initialize_waiters.drain(..) {
+                let _ = reply.send(Ok(()));
+            }
             has_more = effects.is_some();
-            effects.into_iter().for_each(|effects| self.respond(effects));
+            if let Some(effects) = effects {
+                self.respond(effects);
+            }
             self.publish();
         }
     }

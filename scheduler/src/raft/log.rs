@@ -337,7 +337,9 @@ mod tests {
     fn unsupported_format_is_reported_and_untouched() {
         let directory = tempfile::tempdir().unwrap();
         let files = ["raft.log", "snapshot-3"].map(|name| directory.path().join(name));
-        files.iter().for_each(|file| std::fs::write(file, "DRAYWAL1 and more").unwrap());
+        for file in files.iter() {
+            std::fs::write(file, "DRAYWAL1 and more").unwrap();
+        }
         let error = RaftLog::open(directory.path()).unwrap_err().to_string();
         assert!(error.contains("DRAYWAL1") && error.contains("DRAYWAL2"), "{error}");
         assert!(files.iter().all(|file| std::fs::read(file).unwrap() == b"DRAYWAL1 and more"));

@@ -134,7 +134,9 @@ impl Connections {
         }
         self.anonymous.retain(|(origin, task)| origin.is_anonymous() && !task.is_finished());
         let evicted = self.anonymous.len().saturating_sub(ANONYMOUS_MAX - 1);
-        self.anonymous.drain(..evicted).for_each(|(_, task)| task.abort());
+        for (_, task) in self.anonymous.drain(..evicted) {
+            task.abort();
+        }
         let watched = origin.clone();
         let task = self.tasks.spawn(async move {
             let mut serving = pin!(watched.abort.run_until_cancelled(serving));

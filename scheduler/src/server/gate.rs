@@ -238,11 +238,10 @@ fn requirement(request: &Request) -> Result<(&'static str, Right), Status> {
     if path.starts_with(metrics::PATH) {
         return Ok(("Metrics", access::METRICS));
     }
-    let name = match dray_rest::is_grpc(request) {
-        true => path.strip_prefix("/dray.v1.").map(|rest| rest.split_once('/').unwrap_or_default().1),
-        false => {
-            dray_api::route::find(request.method().as_str(), path).ok().map(|(route, _)| route.call.name())
-        }
+    let name = if dray_rest::is_grpc(request) {
+        path.strip_prefix("/dray.v1.").map(|rest| rest.split_once('/').unwrap_or_default().1)
+    } else {
+        dray_api::route::find(request.method().as_str(), path).ok().map(|(route, _)| route.call.name())
     };
     match name {
         Some(name) => access::find(name).ok_or_else(|| Status::unimplemented("the API has no such call")),

@@ -110,7 +110,9 @@ async fn health_and_watches_follow_the_quorum() {
     assert_eq!(open.next().await.unwrap().unwrap().0, wire::WatchEventType::Synced);
 
     let others: Vec<u64> = lab.ids().into_iter().filter(|id| *id != leader).collect();
-    others.iter().for_each(|id| lab.kill(*id));
+    for id in others.iter() {
+        lab.kill(*id);
+    }
     becomes(ServingStatus::NotServing, StatusCode::SERVICE_UNAVAILABLE).await;
     assert_eq!(send(&admin, "GET", "/healthz", JSON).await.unwrap().status(), StatusCode::OK);
     let stale = Selection { allow_stale: true, ..Selection::default() };
@@ -193,8 +195,12 @@ async fn audit_events_survive_full_restart() {
         let channel = lab.channel_as(&format!("dray://user/{user}"), follower);
         WorkloadServiceClient::new(channel).apply_workload(workload("redis", replicas)).await.unwrap();
     }
-    lab.ids().into_iter().for_each(|id| lab.kill(id));
-    lab.ids().into_iter().for_each(|id| lab.run(id));
+    for id in lab.ids() {
+        lab.kill(id);
+    }
+    for id in lab.ids() {
+        lab.run(id);
+    }
     let events = list::<wire::Event>(lab.admin(lab.leader().await)).await.unwrap();
     let events = events.iter().filter(|event| !event.by.is_empty() && !event.object.starts_with("user/"));
     let audit_trail: Vec<_> = events.map(|event| format!("{} by {}", event.reason, event.by)).collect();

@@ -81,18 +81,26 @@ async fn backup_is_restored_only_where_that_is_safe() {
 async fn survivor_recovers_and_shuts_out_the_old_voters() {
     let mut lab = TestCluster::prepare(5, 500).started();
     assert_refused(recover(&lab, 1).await, Reason::RecoveryRefused, "has its quorum");
-    [1, 2].into_iter().for_each(|id| lab.kill(id));
+    for id in [1, 2] {
+        lab.kill(id);
+    }
     // With three of five, every voter has the entry before it is acknowledged.
     apply(&lab, "acknowledged").await;
-    [3, 4, 5].into_iter().for_each(|id| lab.kill(id));
-    [1, 3].into_iter().for_each(|id| lab.run(id));
+    for id in [3, 4, 5] {
+        lab.kill(id);
+    }
+    for id in [1, 3] {
+        lab.run(id);
+    }
     lab.status(3).await;
     lab.status(1).await;
     assert_refused(recover(&lab, 1).await, Reason::RecoveryRefused, "scheduler 3 has newer data");
     assert!(!back_up(&lab, 3).await.is_empty(), "a backup needs no quorum");
 
     assert_eq!(recover(&lab, 3).await.unwrap().removed_schedulers, [1, 2, 4, 5]);
-    [2, 4, 5].into_iter().for_each(|id| lab.run(id));
+    for id in [2, 4, 5] {
+        lab.run(id);
+    }
     for id in [1, 2, 4, 5] {
         assert_eq!(lab.wait_for_exit(id).await, Some(3));
     }

@@ -58,7 +58,9 @@ impl TestCluster {
         fs::write(directory.path().join("ca.pem"), key.root()).unwrap();
         let (addresses, processes) = Default::default();
         let mut lab = TestCluster { directory, key, addresses, processes, snapshot_entries };
-        (1..=voters).for_each(|id| lab.change_address(id));
+        for id in 1..=voters {
+            lab.change_address(id);
+        }
         lab
     }
 

@@ -39,8 +39,12 @@ async fn every_scheduler_is_replaced_without_a_failed_write() {
         assert_eq!(lab.wait_for_exit(old).await, Some(3));
         names.extend(batch);
     }
-    [4, 5, 6].into_iter().for_each(|id| lab.kill(id));
-    [4, 5].into_iter().for_each(|id| lab.run(id));
+    for id in [4, 5, 6] {
+        lab.kill(id);
+    }
+    for id in [4, 5] {
+        lab.run(id);
+    }
     assert_eq!(workload_names(lab.admin(lab.leader().await)).await, names);
     assert_eq!(lab.status(4).await.removed_schedulers, [1, 2, 3]);
 }
@@ -106,7 +110,9 @@ async fn unsafe_changes_are_refused() {
     assert_eq!(lab.remove(2, 2).await.unwrap().voters, 1);
     assert_refused(lab.remove(1, 1).await, Reason::MembershipRefused, "the only voting scheduler");
     // The survivor must not need the removed voter to learn that the removal was committed.
-    [1, 2].into_iter().for_each(|id| lab.kill(id));
+    for id in [1, 2] {
+        lab.kill(id);
+    }
     lab.run(1);
     lab.status(1).await;
     apply(&lab, 1, "alone").await;
@@ -154,8 +160,12 @@ async fn schedulers_change_their_addresses() {
         lab.addresses.values().all(is_logged).then_some(())
     })
     .await;
-    (1..=3).for_each(|id| lab.kill(id));
-    (2..=3).for_each(|id| lab.run(id));
+    for id in 1..=3 {
+        lab.kill(id);
+    }
+    for id in 2..=3 {
+        lab.run(id);
+    }
     assert_eq!(workload_names(lab.admin(lab.leader().await)).await, ["one-moved"]);
 }
 

@@ -42,9 +42,13 @@ async fn wiped_scheduler_cannot_vote() {
     assert!(!created.created, "a second bootstrap changes nothing");
     lab.kill(1);
     apply(&lab, "acknowledged").await;
-    [2, 3].into_iter().for_each(|id| lab.kill(id));
+    for id in [2, 3] {
+        lab.kill(id);
+    }
     wipe(&lab.data_dir(2));
-    [1, 2].into_iter().for_each(|id| lab.run(id));
+    for id in [1, 2] {
+        lab.run(id);
+    }
     wait_for_log(&lab, 2, &format!("ignoring Raft messages from cluster {}", created.cluster_id), 1).await;
     // Wait for several election timeouts.
     tokio::time::sleep(Duration::from_secs(2)).await;

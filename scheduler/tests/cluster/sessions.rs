@@ -143,13 +143,17 @@ async fn leader_without_quorum_acknowledges_nothing() {
     let mut agent = FakeAgent::attach(&lab, "node-1").await;
     let leader = lab.leader().await;
     let followers: Vec<u64> = lab.ids().into_iter().filter(|id| *id != leader).collect();
-    followers.iter().for_each(|id| lab.signal(*id, "STOP"));
+    for id in followers.iter() {
+        lab.signal(*id, "STOP");
+    }
     let refused = agent.heartbeat(1).await.unwrap_err();
     assert_eq!(Reason::of(&refused), Some(Reason::NotLeader), "the leader should step down: {refused:?}");
     let mut client = WorkloadServiceClient::new(lab.admin(leader));
     let refused = client.apply_workload(workload("redis", 0)).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable);
-    followers.iter().for_each(|id| lab.signal(*id, "CONT"));
+    for id in followers.iter() {
+        lab.signal(*id, "CONT");
+    }
     until("a quorum", || async { client.clone().apply_workload(workload("redis", 0)).await.ok() }).await;
 }
 

@@ -254,7 +254,9 @@ async fn scheduler_that_missed_a_revocation_accepts_no_write() {
     let delete = wire::DeleteUserRequest { name: "ann".into(), ..Default::default() };
     UserServiceClient::new(lab.admin(lab.leader().await)).delete_user(delete).await.unwrap();
     let others = lab.running();
-    others.iter().for_each(|id| lab.signal(*id, "STOP"));
+    for id in others.iter() {
+        lab.signal(*id, "STOP");
+    }
     lab.run(lagging);
     let mut users = UserServiceClient::new(ann);
     until("the stale scheduler", || {

@@ -65,7 +65,9 @@ pub fn manifest(name: &str, replicas: u32, routes: &Value) -> String {
 impl Cluster {
     /// Creates a pool, and starts the ingress on [`ADDRESS`].
     pub fn enable_ingress(&self, flags: &[&str]) -> Result<()> {
-        ["caddy", "python"].into_iter().try_for_each(|image| self.import(image))?;
+        for image in ["caddy", "python"] {
+            self.import(image)?;
+        }
         self.apply(&pool("10.77.0.150-10.77.0.159"))?;
         self.ctl(&[&["ingress", "enable", "--timeout", "90s"], flags].concat()).map(drop)
     }

@@ -80,7 +80,9 @@ impl Soak {
         let mut seed = first;
         let mut started = false;
         let ran = with_disks(self.name, SIZE, DISK_MIB, |cluster| {
-            cluster.node_names().iter().try_for_each(|node| cluster.configure(node, THICK_VOLUMES))?;
+            for node in cluster.node_names().iter() {
+                cluster.configure(node, THICK_VOLUMES)?;
+            }
             let mut workloads = SoakWorkloads::start(cluster)?;
             started = true;
             while seed < end {

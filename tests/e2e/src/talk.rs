@@ -152,10 +152,9 @@ fn run_persistent(to: SocketAddr, connections: usize, how_long: Duration) -> Res
         }
         for (at, stream) in streams.iter_mut().enumerate() {
             let mut answer = [0; 8];
-            let right = stream.read_exact(&mut answer).and_then(|()| match answer == number {
-                true => Ok(()),
-                false => Err(ErrorKind::InvalidData.into()),
-            });
+            let right = stream
+                .read_exact(&mut answer)
+                .and_then(|()| if answer == number { Ok(()) } else { Err(ErrorKind::InvalidData.into()) });
             record_error(&mut stats, at, right);
         }
         stats.rounds += 1;

@@ -155,7 +155,9 @@ fn image(name: &str, entries: &[Vec<u8>]) -> Vec<u8> {
 
 fn numbers(fields: &[(u32, u64)]) -> Vec<u8> {
     let mut encoded = Vec::new();
-    fields.iter().for_each(|(field, number)| encoding::uint64::encode(*field, number, &mut encoded));
+    for (field, number) in fields.iter() {
+        encoding::uint64::encode(*field, number, &mut encoded);
+    }
     encoded
 }
 

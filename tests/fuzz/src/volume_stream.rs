@@ -33,7 +33,9 @@ pub fn run(input: &[u8]) -> Result<()> {
             assert!(fs::metadata(&image)?.len() <= VOLUME_BYTES_MAX, "the volume exceeds its limit");
             assert_eq!(applied.is_ok(), received.is_ok(), "{applied:?}, but {received:?}");
             let completes_snapshot = received?.completes_snapshot;
-            round.iter().for_each(|record| record.apply(&mut model));
+            for record in round.iter() {
+                record.apply(&mut model);
+            }
             assert!(fs::read(&image)? == model, "the target's copy differs");
             if completes_snapshot {
                 LocalReplica::commit(&mut replica).expect("commit a complete snapshot");

@@ -128,7 +128,9 @@ impl RewrittenFiles {
         fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
         let rounds = Arc::new(Mutex::new(vec![0; FILES]));
         let rewritten = RewrittenFiles { dir: dir.to_owned(), file_bytes, rounds };
-        (0..FILES).for_each(|number| rewritten.rewrite(number));
+        for number in 0..FILES {
+            rewritten.rewrite(number);
+        }
         let thread = rewritten.clone();
         std::thread::Builder::new().name("files".into()).spawn(move || {
             for number in (0..FILES).cycle() {

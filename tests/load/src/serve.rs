@@ -127,7 +127,9 @@ fn serve_connection(load: &Load, mut stream: TcpStream) -> Result<()> {
     let mut line = String::new();
     while lines.read_line(&mut line)? > 0 {
         let answer = if line.starts_with('*') {
-            (0..REST_OF_INCR).try_for_each(|_| lines.read_line(&mut line).map(drop))?;
+            for _ in 0..REST_OF_INCR {
+                lines.read_line(&mut line).map(drop)?;
+            }
             format!(":{}\r\n", load.counter.fetch_add(1, Ordering::Relaxed) + 1)
         } else {
             let response =

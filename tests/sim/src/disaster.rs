@@ -112,7 +112,9 @@ fn delete_missing_data(world: &mut World) -> bool {
         .filter(|one| one.is_ready() && world.check.deleted_checkpoints.contains(&one.name));
     let ops: Vec<Op> =
         volumes.chain(checkpoints.map(|one| Op::DeleteCheckpoint { name: one.name.clone() })).collect();
-    ops.iter().for_each(|op| request(world, op));
+    for op in ops.iter() {
+        request(world, op);
+    }
     ops.is_empty()
 }
 

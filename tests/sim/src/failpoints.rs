@@ -203,7 +203,9 @@ impl InjectionCounts {
     #[must_use]
     pub fn plus(mut self, other: &InjectionCounts) -> InjectionCounts {
         let theirs = other.0.iter().flatten();
-        self.0.iter_mut().flatten().zip(theirs).for_each(|(ours, theirs)| *ours += theirs);
+        for (ours, theirs) in self.0.iter_mut().flatten().zip(theirs) {
+            *ours += theirs;
+        }
         self
     }
 
@@ -226,10 +228,14 @@ impl fmt::Debug for InjectionCounts {
 impl fmt::Display for InjectionCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:<24}", "failpoint")?;
-        FaultAction::ALL.iter().try_for_each(|strike| write!(f, "{:>15}", strike.name()))?;
+        for strike in FaultAction::ALL.iter() {
+            write!(f, "{:>15}", strike.name())?;
+        }
         for point in Failpoint::ALL {
             write!(f, "\n{:<24}", point.name())?;
-            FaultAction::ALL.iter().try_for_each(|strike| write!(f, "{:>15}", self.of(point, *strike)))?;
+            for strike in FaultAction::ALL.iter() {
+                write!(f, "{:>15}", self.of(point, *strike))?;
+            }
         }
         Ok(())
     }

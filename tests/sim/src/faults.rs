@@ -288,11 +288,15 @@ pub fn inject(world: &mut World, fault: Fault) {
             fabric.set_cut(Host::Node(other), Host::Node(one), false);
         }
         Fault::SplitScheduler(alone) => {
-            (1..4).for_each(|other| cut(fabric, Host::Scheduler(alone), Host::Scheduler(other)));
+            for other in 1..4 {
+                cut(fabric, Host::Scheduler(alone), Host::Scheduler(other));
+            }
         }
         Fault::Orphan(nodes) => {
             let pairs = (1..=nodes).flat_map(|node| (1..4).map(move |scheduler| (node, scheduler)));
-            pairs.for_each(|(node, id)| cut(fabric, Host::Node(node), Host::Scheduler(id)));
+            for (node, id) in pairs {
+                cut(fabric, Host::Node(node), Host::Scheduler(id));
+            }
         }
         Fault::Depose(node, ms) => depose(world, node, ms),
         Fault::KillScheduler(id) => kill_scheduler(world, id, None),

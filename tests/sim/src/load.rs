@@ -208,7 +208,9 @@ impl ClusterModel {
                 done.extend(ids.iter().filter_map(|id| self.state.migration(*id).cloned()));
             }
         }
-        done.iter().for_each(|migration| self.complete(migration));
+        for migration in done.iter() {
+            self.complete(migration);
+        }
         done
     }
 
@@ -263,7 +265,9 @@ impl DayTrace {
     pub fn replay(&self, mode: dray_model::balancer::BalancerMode) -> Replay {
         let mut model = ClusterModel::default();
         let mut replay = Replay::default();
-        (0..self.nodes).for_each(|_| model.add_node(self.cores * 1000, 1 << 50, CountedResources::new()));
+        for _ in 0..self.nodes {
+            model.add_node(self.cores * 1000, 1 << 50, CountedResources::new());
+        }
         model.must(Op::ConfigureBalancer { mode: Some(mode), eagerness: None, quiet_hours: None });
         for (index, node) in self.start.iter().enumerate() {
             let name = model.add_workload(index, 1, &json!({}), json!({})).expect("a valid workload");

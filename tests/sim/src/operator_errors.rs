@@ -112,7 +112,9 @@ pub fn run(world: &mut World) -> Result<(), InvariantViolation> {
         node.kernel.containers.iter().map(|(id, container)| (node.id, id.clone(), container.execution_id))
     });
     world.operator_errors.containers = Some(containers.collect());
-    world.schedulers.values_mut().for_each(|scheduler| scheduler.is_tampered_with = true);
+    for scheduler in world.schedulers.values_mut() {
+        scheduler.is_tampered_with = true;
+    }
     for _ in 0..world.fabric.rng.range(1..5) {
         world.operator_errors.back_up_disks(&world.schedulers);
         keep_newest(world);

@@ -181,7 +181,9 @@ impl User {
             self.submit(job(self.version), fabric);
         }
         if self.has_tenants && self.quiet {
-            tenants::cleanup().into_iter().for_each(|op| self.submit(op, fabric));
+            for op in tenants::cleanup() {
+                self.submit(op, fabric);
+            }
         } else if self.has_tenants {
             self.submit(tenants::setup(), fabric);
         }
@@ -315,7 +317,9 @@ impl User {
             },
             UserResponse::Read { request, value } => {
                 let floor = self.reading.remove(&request);
-                value.into_iter().for_each(|value| self.history.finish_read(request, value));
+                if let Some(value) = value {
+                    self.history.finish_read(request, value);
+                }
                 if let (Some(floor), Some(value)) = (floor, value)
                     && value < floor
                 {

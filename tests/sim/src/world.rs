@@ -257,7 +257,9 @@ impl World {
             .schedulers
             .values_mut()
             .filter(|scheduler| scheduler.supported_version < ClusterVersion::TEST_NEXT);
-        older.for_each(|scheduler| scheduler.upgrade(&mut self.fabric));
+        for scheduler in older {
+            scheduler.upgrade(&mut self.fabric);
+        }
     }
 
     /// Processes events until virtual time reaches `end_ms`.
@@ -384,9 +386,9 @@ impl World {
         let knows =
             |s: &Scheduler| s.state().is_some_and(|state| state.cluster_version() < s.supported_version);
         if self.schedulers.values().all(knows) {
-            self.schedulers
-                .values_mut()
-                .for_each(|scheduler| scheduler.raise_cluster_version(&mut self.fabric));
+            for scheduler in self.schedulers.values_mut() {
+                scheduler.raise_cluster_version(&mut self.fabric);
+            }
         }
     }
 

@@ -118,7 +118,9 @@ fn workloads(rules: u8) -> impl Strategy<Value = Vec<Workload>> {
 /// planner or stays pending.
 fn build(nodes: usize, workloads: &[Workload]) -> ClusterModel {
     let mut model = ClusterModel::default();
-    (0..nodes).for_each(|_| model.add_node(4_000, 1 << 30, CountedResources::new()));
+    for _ in 0..nodes {
+        model.add_node(4_000, 1 << 30, CountedResources::new());
+    }
     for (index, workload) in workloads.iter().enumerate() {
         let template = match workload.rule {
             1 => json!({"affinity": {"awayFrom": ["w00000"]}}),
@@ -132,9 +134,9 @@ fn build(nodes: usize, workloads: &[Workload]) -> ClusterModel {
         let name = model
             .add_workload(index, replicas, &json!({"memory": "100Mi"}), template)
             .expect("a valid workload");
-        (0..replicas)
-            .zip(&workload.starts)
-            .for_each(|(slot, node)| drop(model.place(&name, slot, node % nodes)));
+        for (slot, node) in (0..replicas).zip(&workload.starts) {
+            let _ = model.place(&name, slot, node % nodes);
+        }
     }
     model.settle();
     model

@@ -35,7 +35,9 @@ impl VmCluster {
         let mut machines: Vec<Machine> =
             numbers.map(|number| Machine::new(number, size, paths)).collect::<Result<_>>()?;
         switch::connect(&machines.iter().map(Machine::socket).collect::<Vec<_>>())?;
-        machines.iter_mut().try_for_each(|machine| machine.power_on(Kernel::Stable))?;
+        for machine in machines.iter_mut() {
+            machine.power_on(Kernel::Stable)?;
+        }
         machines.iter().try_for_each(Machine::await_boot)?;
         let client = machines.pop_if(|_| size.has_client);
         Ok(VmCluster { machines, client })

@@ -207,9 +207,10 @@ fn namespaces(cx: &mut Context<'_>, service: &Service<'_>, _: &mut Node) -> Resu
 fn sysctls(cx: &mut Context<'_>, service: &Service<'_>, _: &mut Node) -> Result {
     for (name, value) in service.node.entries_at("sysctls")? {
         let only_tunes = ["net.core.", "net.ipv4.tcp_", "net.ipv6.", "net.ipv4.ip_unprivileged_port_start"];
-        match only_tunes.iter().any(|start| name.starts_with(start)) {
-            true => cx.report.warn(value, "ignored: sysctls cannot be set per task"),
-            false => cx.report.error(value, "not supported: sysctls cannot be set per task"),
+        if only_tunes.iter().any(|start| name.starts_with(start)) {
+            cx.report.warn(value, "ignored: sysctls cannot be set per task")
+        } else {
+            cx.report.error(value, "not supported: sysctls cannot be set per task")
         }
     }
     Ok(())

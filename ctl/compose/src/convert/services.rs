@@ -125,9 +125,10 @@ fn check_profiles(cx: &Context<'_>, services: &[Service<'_>]) -> Result {
             node.diagnostic(format!("no service has the profile {unknown:?}{}", suggestion(unknown, known)))
         );
     }
-    match services.iter().any(|service| service.is_active) {
-        true => Ok(()),
-        false => Err(node.diagnostic("no services are active; add one, or select a profile with --profile")),
+    if services.iter().any(|service| service.is_active) {
+        Ok(())
+    } else {
+        Err(node.diagnostic("no services are active; add one, or select a profile with --profile"))
     }
 }
 

@@ -33,7 +33,9 @@ fn merge_at(key: &str, base: &mut Node, over: Node) {
             }
         }
         (Value::List(items), Value::List(more)) if !matches!(key, "command" | "entrypoint" | "test") => {
-            more.into_iter().for_each(|item| add(key, items, item));
+            for item in more {
+                add(key, items, item);
+            }
         }
         (Value::Map(_) | Value::List(_), Value::Null) if !matches!(key, "command" | "entrypoint") => {}
         (_, value) => *base = Node { value, ..over },

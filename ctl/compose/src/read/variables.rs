@@ -15,7 +15,9 @@ pub(super) fn interpolate(node: &mut Node, variables: &Variables, report: &mut D
             Err(problem) => report.error(node, problem),
         }
     }
-    node.children_mut().into_iter().for_each(|child| interpolate(child, variables, report));
+    for child in node.children_mut() {
+        interpolate(child, variables, report);
+    }
 }
 
 /// Interpolates variables in a string. Unlike in Docker, an unset variable without a default is an error.

@@ -30,7 +30,9 @@ pub(super) fn documents(file: &Arc<ComposeFile>, text: &str) -> Result<Vec<Node>
         builder.handle_event(&event, location(&span.start))?;
     }
     builder.documents.retain(|document| !document.is_null());
-    builder.documents.iter_mut().try_for_each(|document| name_fields(document, "", 0))?;
+    for document in builder.documents.iter_mut() {
+        name_fields(document, "", 0)?;
+    }
     Ok(builder.documents)
 }
 

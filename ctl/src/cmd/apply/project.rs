@@ -42,7 +42,9 @@ pub(crate) async fn prepare(
     let is_new = client.find::<Namespace>(&project.name).await?.is_none();
     check_owner(client, manifests, out).await?;
     check_external(client, project, manifests, is_new).await?;
-    project.warnings.iter().for_each(|note| out.warning(note));
+    for note in project.warnings.iter() {
+        out.warning(note);
+    }
     let mut done = BTreeSet::new();
     for wanted in project.builds.clone().iter().filter(|wanted| done.insert(wanted.image.clone())) {
         let image =

@@ -171,7 +171,9 @@ impl<'a> BundleCollector<'a> {
     fn redact_lists(&mut self) {
         self.secrets = Redactor::from_objects(self.lists.iter().flat_map(|(_, objects)| objects));
         let objects = self.lists.iter_mut().flat_map(|(_, objects)| objects);
-        objects.for_each(|object| self.secrets.redact_object(object));
+        for object in objects {
+            self.secrets.redact_object(object);
+        }
     }
 
     fn add_status(&mut self, status: Option<&wire::Cluster>) -> Result<()> {

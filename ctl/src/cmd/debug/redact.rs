@@ -30,7 +30,9 @@ impl Redactor {
         let names: BTreeSet<String> = objects.clone().map(|object| object.name()).collect();
         let mut secrets = Redactor::default();
         for value in objects.flat_map(values).filter(|value| !names.contains(*value)) {
-            forms(value).iter().for_each(|form| secrets.insert(form.as_bytes()));
+            for form in forms(value).iter() {
+                secrets.insert(form.as_bytes());
+            }
         }
         secrets
     }

@@ -39,7 +39,9 @@ impl LogTail {
     /// Returns the buffered lines, preceded by a truncation notice if any bytes were dropped.
     pub(super) fn text(self) -> Vec<u8> {
         let mut text = truncation_notice(self.omitted_bytes as u64);
-        self.lines.iter().for_each(|line| text.extend_from_slice(line));
+        for line in self.lines.iter() {
+            text.extend_from_slice(line);
+        }
         text
     }
 }
@@ -79,7 +81,9 @@ mod tests {
             (&[], 4, ""),
         ] {
             let mut tail = LogTail::new(most);
-            lines.iter().for_each(|line| tail.push(line.as_bytes().to_vec()));
+            for line in lines.iter() {
+                tail.push(line.as_bytes().to_vec());
+            }
             assert_eq!(String::from_utf8(tail.text()).unwrap(), expected);
         }
     }

@@ -42,9 +42,10 @@ fn member_status(layout: &Layout, member: Member, state: &MemberState) -> Member
         name: member.to_string(),
         health: state.health.as_str(),
         pid: state.pid,
-        address: match member.has_process() {
-            true => member.listen().to_string(),
-            false => member.underlay().to_string(),
+        address: if member.has_process() {
+            member.listen().to_string()
+        } else {
+            member.underlay().to_string()
         },
         connected: state.is_connected,
         netns: netns.file_name().unwrap_or_default().to_string_lossy().into_owned(),

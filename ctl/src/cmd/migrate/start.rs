@@ -37,7 +37,9 @@ pub(super) async fn start_migrations(
             Err(error) if started.migrations.is_empty() => return Err(error.into()),
             // No scheduler responded, so the remaining requests would time out too.
             Err(error) => {
-                tasks[at..].iter().for_each(|task| started.refuse(task, &error));
+                for task in tasks[at..].iter() {
+                    started.refuse(task, &error);
+                }
                 break;
             }
         }

@@ -383,9 +383,10 @@ fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     } else {
         format!("ip daddr {METADATA_ADDRESSES} jump refused")
     };
-    let [closed_schedulers, closed_nodes] = match rules.allow_node_access {
-        true => [""; 2],
-        false => ["ip daddr . tcp dport @schedulers reject with tcp reset", "ip daddr @nodes reject"],
+    let [closed_schedulers, closed_nodes] = if rules.allow_node_access {
+        [""; 2]
+    } else {
+        ["ip daddr . tcp dport @schedulers reject with tcp reset", "ip daddr @nodes reject"]
     };
     format!(
         r#"

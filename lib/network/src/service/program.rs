@@ -136,7 +136,9 @@ impl Assembler {
     }
 
     fn finish(mut self) -> Vec<u64> {
-        std::mem::take(&mut self.to_end).into_iter().for_each(|at| self.patch_jump(at));
+        for at in std::mem::take(&mut self.to_end) {
+            self.patch_jump(at);
+        }
         // Return 1 to let the system call proceed.
         self.add(SET, 0, 0, 0, 1);
         self.add(EXIT, 0, 0, 0, 0);

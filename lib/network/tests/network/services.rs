@@ -136,9 +136,10 @@ fn docker_dns_address_redirects_to_resolver() {
         assert_eq!(other_port.peer_addr().unwrap().ip(), docker.ip());
         for is_connected in [false, true] {
             let client = UdpSocket::bind("0.0.0.0:0").unwrap();
-            match is_connected {
-                true => client.connect(docker).and_then(|()| client.send(b"?")).unwrap(),
-                false => client.send_to(b"?", docker).unwrap(),
+            if is_connected {
+                client.connect(docker).and_then(|()| client.send(b"?")).unwrap()
+            } else {
+                client.send_to(b"?", docker).unwrap()
             };
             udp.send_to(b"!", udp.recv_from(&mut [0]).unwrap().1).unwrap();
             assert_eq!(client.recv_from(&mut [0]).unwrap().1, docker);

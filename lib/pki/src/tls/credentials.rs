@@ -213,7 +213,9 @@ fn certify(chain: &str, key: &str) -> Result<(String, Arc<CertifiedKey>), Creden
 
 fn trust(roots: &str, revoked: BTreeSet<String>) -> Result<Trust, CredentialsError> {
     let mut store = rustls::RootCertStore::empty();
-    certificates(roots, "CA certificate")?.into_iter().try_for_each(|root| store.add(root))?;
+    for root in certificates(roots, "CA certificate")? {
+        store.add(root)?;
+    }
     Ok(Trust { roots: roots.into(), store, revoked })
 }
 

@@ -46,7 +46,9 @@ impl Transfer {
     /// Overwrites every other block at the start of the file, with one request each.
     fn overwrite(&self, blocks: u64) {
         let file = self.file.as_ref().unwrap();
-        (0..blocks).for_each(|at| file.write_all_at(&[2; 4096], at * 8192).unwrap());
+        for at in 0..blocks {
+            file.write_all_at(&[2; 4096], at * 8192).unwrap();
+        }
         file.sync_all().unwrap();
     }
 

@@ -41,7 +41,9 @@ fn measure_migration() {
     let (image, dir) = place.volume(4 << 30);
     let mut database = fs::File::create(dir.join("database")).unwrap();
     let mib = vec![7; 1 << 20];
-    (0..2048).for_each(|_| database.write_all(&mib).unwrap());
+    for _ in 0..2048 {
+        database.write_all(&mib).unwrap();
+    }
     volume::sync(&dir).unwrap();
     let writer = Writer::start("database", &dir);
     thread::sleep(Duration::from_secs(1));
@@ -97,7 +99,9 @@ fn measure_first_round() {
     let (image, dir) = place.volume(2 << 30);
     let mut file = fs::File::create(dir.join("file")).unwrap();
     let mib = vec![7; 1 << 20];
-    (0..1024).for_each(|_| file.write_all(&mib).unwrap());
+    for _ in 0..1024 {
+        file.write_all(&mib).unwrap();
+    }
     volume::sync(&dir).unwrap();
     let mut source = BlockSender::open(&image, &dir).unwrap();
     timed("source, 1 GiB to nowhere", || source.send_while(&mut std::io::sink(), &|| true).unwrap());
@@ -117,7 +121,9 @@ fn measure_tracking_overhead() {
     let file = fs::File::create(dir.join("file")).unwrap();
     let write = || {
         // Write every other page, so that each is a separate request.
-        (0..50_000).for_each(|page| file.write_all_at(&[7; 4096], page * 8192).unwrap());
+        for page in 0..50_000 {
+            file.write_all_at(&[7; 4096], page * 8192).unwrap();
+        }
         file.sync_data().unwrap();
     };
     write();
@@ -136,7 +142,9 @@ fn measure_replication() {
     let place = TestDir::new();
     let (image, dir) = place.volume(3 << 30);
     let mut database = fs::File::create(dir.join("database")).unwrap();
-    (0..2048_u32).for_each(|at| database.write_all(&at.to_le_bytes().repeat(1 << 18)).unwrap());
+    for at in 0..2048_u32 {
+        database.write_all(&at.to_le_bytes().repeat(1 << 18)).unwrap();
+    }
     volume::sync(&dir).unwrap();
     let mut copy = LocalReplica::open(&place.dir("copy"), 3 << 30, ReplicaLink::default()).unwrap();
     let writer = Writer::start("database", &dir);

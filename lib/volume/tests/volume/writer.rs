@@ -65,7 +65,9 @@ fn random(below: u64) -> u64 {
 fn everything() {
     let dir = directory();
     let file = |number| dir.join(format!("{}/file-{number}", number % 3));
-    (0..3).for_each(|number| fs::create_dir_all(dir.join(number.to_string())).unwrap());
+    for number in 0..3 {
+        fs::create_dir_all(dir.join(number.to_string())).unwrap();
+    }
     loop {
         let path = file(random(50));
         let result = match random(10) {

@@ -24,17 +24,8 @@ fn explain(
     estimate: &FreezeEstimate,
     or_timeout: &str,
 ) -> String {
-    let (most, help) = match estimate.is_mostly_files() {
-        false => (
-            format!(
-                "memory: {} to send at {}/s, dirtied at {}/s",
-                size(measured.memory_bytes),
-                size(estimate.bandwidth),
-                size(estimate.dirty_rate)
-            ),
-            "raise bandwidth or downtimeBudget",
-        ),
-        true => (
+    let (most, help) = if estimate.is_mostly_files() {
+        (
             format!(
                 "files: {} possibly changed, to read at {}/s, with {} to send at {}/s",
                 size(measured.files.read_bytes),
@@ -43,11 +34,22 @@ fn explain(
                 size(estimate.bandwidth)
             ),
             // Volumes migrate by changed blocks, so they don't have to be read again.
-            match measured.files.read_bytes > measured.files.send_bytes {
-                true => "keep frequently changing files in a volume, raise downtimeBudget",
-                false => "raise downtimeBudget",
+            if measured.files.read_bytes > measured.files.send_bytes {
+                "keep frequently changing files in a volume, raise downtimeBudget"
+            } else {
+                "raise downtimeBudget"
             },
-        ),
+        )
+    } else {
+        (
+            format!(
+                "memory: {} to send at {}/s, dirtied at {}/s",
+                size(measured.memory_bytes),
+                size(estimate.bandwidth),
+                size(estimate.dirty_rate)
+            ),
+            "raise bandwidth or downtimeBudget",
+        )
     };
     format!(
         "not converged in {}: the freeze would take {} ({} of it fixed), but the budget is {}; most of it is for {most}; \

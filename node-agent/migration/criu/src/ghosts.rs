@@ -135,7 +135,9 @@ pub fn use_stand_ins(images: &Path, ghost: &Ghost, path: &Path) -> Result<Vec<St
 
 fn regular_file(id: u32, name: Vec<u8>) -> RawMessage<'static> {
     let [mut regular, mut owner]: [RawMessage<'_>; 2] = Default::default();
-    OWNER_FIELDS.into_iter().for_each(|field| owner.set_numbers(field, [0]));
+    for field in OWNER_FIELDS {
+        owner.set_numbers(field, [0]);
+    }
     for (field, number) in [(ID, id), (FLAGS, 0), (OFFSET, 0)] {
         regular.set_numbers(field, [number]);
     }

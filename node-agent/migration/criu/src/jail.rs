@@ -81,10 +81,9 @@ impl Jail {
         for path in EXECUTABLE_PATHS.iter().map(Path::new).chain(program_dirs).filter(|path| path.exists()) {
             jail.bind(path, path, BindMode::ReadOnly)?;
         }
-        KERNEL_PATHS
-            .iter()
-            .map(Path::new)
-            .try_for_each(|path| jail.bind(path, path, BindMode::NonRecursive))?;
+        for path in KERNEL_PATHS.iter().map(Path::new) {
+            jail.bind(path, path, BindMode::NonRecursive)?;
+        }
         Ok(jail)
     }
 

@@ -76,7 +76,9 @@ mod tests {
     fn tree(processes: &[[u32; 4]]) -> Vec<RawMessage<'static>> {
         let entry = |numbers: &[u32; 4]| {
             let mut entry = RawMessage::default();
-            (PID..).zip(numbers).for_each(|(field, number)| entry.set_numbers(field, [*number]));
+            for (field, number) in (PID..).zip(numbers) {
+                entry.set_numbers(field, [*number]);
+            }
             entry
         };
         processes.iter().map(entry).collect()

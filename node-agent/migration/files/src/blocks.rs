@@ -164,7 +164,9 @@ mod tests {
     fn checksums_distinguish_holes_zeros_and_offsets() {
         let of = |pieces: &[(u64, &[u8])]| {
             let mut blocks = BlockChecksums::for_file_size(0);
-            pieces.iter().for_each(|(offset, piece)| blocks.add(*offset, piece));
+            for (offset, piece) in pieces.iter() {
+                blocks.add(*offset, piece);
+            }
             blocks
         };
         let zeros = of(&[(0, &[0; 8192])]);
@@ -177,7 +179,9 @@ mod tests {
     #[test]
     fn clear_returns_removed_range() {
         let mut blocks = BlockChecksums::for_file_size(0);
-        [1, 5, 9].into_iter().for_each(|number| blocks.add(number * 16_384, b"x"));
+        for number in [1, 5, 9] {
+            blocks.add(number * 16_384, b"x");
+        }
         assert_eq!(blocks.clear(2..5), None);
         assert_eq!(blocks.clear(0..6), Some(16_384..6 * 16_384));
         assert_eq!(blocks.clear(2..2), None);

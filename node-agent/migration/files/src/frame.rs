@@ -165,7 +165,9 @@ mod tests {
     fn stream(payloads: &[Vec<u8>]) -> Vec<u8> {
         let mut out = Vec::new();
         let mut writer = FrameWriter::new(&mut out);
-        payloads.iter().for_each(|payload| writer.write(payload, &[]).unwrap());
+        for payload in payloads.iter() {
+            writer.write(payload, &[]).unwrap();
+        }
         let length = writer.finish().unwrap();
         assert_eq!(length, out.len() as u64);
         out

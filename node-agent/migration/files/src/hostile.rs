@@ -26,7 +26,9 @@ fn link_to(kind: EntryKind, path: &str, target: &str) -> Entry {
 fn stream(records: Vec<TreeRecord<'_>>) -> Vec<u8> {
     let mut out = Vec::new();
     let mut writer = FrameWriter::new(&mut out);
-    records.iter().for_each(|record| writer.record(record).unwrap());
+    for record in records.iter() {
+        writer.record(record).unwrap();
+    }
     writer.finish().unwrap();
     out
 }

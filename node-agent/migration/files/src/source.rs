@@ -176,7 +176,9 @@ impl TreeSender {
             round.remove(path)?;
         }
         // Consume the plan, so that each path is freed once it is sent.
-        plan.send.into_iter().try_for_each(|path| round.send(&path))?;
+        for path in plan.send {
+            round.send(&path)?;
+        }
         let RoundSender { mut out, summary, .. } = round;
         out.record(&TreeRecord::End(End { digest: self.tree.digest() }))?;
         let stream_bytes = out.finish()?;

@@ -298,7 +298,9 @@ fn name_digest(path: &[u8], id: NodeId) -> u128 {
 
 fn digest<const N: usize>(parts: [&[u8]; N]) -> u128 {
     let mut hasher = Context::new(&SHA256);
-    parts.iter().for_each(|part| hasher.update(part));
+    for part in parts.iter() {
+        hasher.update(part);
+    }
     hasher.finish().as_ref()[..16].iter().fold(0, |sum, byte| sum << 8 | u128::from(*byte))
 }
 

@@ -157,12 +157,16 @@ impl CgroupTree {
         restored.values().try_for_each(|pid| arm_pressure_files(*pid)).context("arm a pressure file")?;
         let init = self.of_init();
         for one in self.0.iter().filter(|one| one.path != init) {
-            let mut pids = one.processes.iter().filter_map(|process| restored.remove(process));
-            pids.try_for_each(|pid| write(one, "cgroup.procs", &pid.to_string()))?;
+            let pids = one.processes.iter().filter_map(|process| restored.remove(process));
+            for pid in pids {
+                write(one, "cgroup.procs", &pid.to_string())?;
+            }
         }
         for one in self.0.iter().filter(|one| !one.is_top()) {
-            let mut settings = SETTINGS.iter().filter_map(|(name, _)| one.settings.get_key_value(*name));
-            settings.try_for_each(|(name, value)| write(one, name, value))?;
+            let settings = SETTINGS.iter().filter_map(|(name, _)| one.settings.get_key_value(*name));
+            for (name, value) in settings {
+                write(one, name, value)?;
+            }
         }
         Ok(())
     }

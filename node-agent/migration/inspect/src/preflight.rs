@@ -248,7 +248,9 @@ fn add_slow_facts(facts: &mut ContainerFacts) -> io::Result<()> {
     if descriptors.any(|fd| fd.link.starts_with('/') && fd.link != "/dev/null") {
         facts.locks = facts::locks()?;
     }
-    facts.processes.iter_mut().for_each(|process| process.memory = facts::memory(process.pid));
+    for process in facts.processes.iter_mut() {
+        process.memory = facts::memory(process.pid);
+    }
     facts.half_open = diag::half_open_ports(init)?;
     let handshakes = diag::pending_sockets(init)?;
     facts.closed_peer_inodes = handshakes.closed_peer_inodes;

@@ -156,7 +156,9 @@ impl PageStore {
             fresh.extend(assign_slots(gap, self.slots.allocate(gap.bytes())));
         }
         self.backing.ensure_capacity(self.slots.end(), &self.spill_dir)?;
-        fresh.iter().for_each(|extent| stored.insert(*extent));
+        for extent in fresh.iter() {
+            stored.insert(*extent);
+        }
         for extent in known.into_iter().chain(fresh) {
             let bytes = &pages[within(span, extent.span)];
             self.backing.write(extent.offset, bytes).map_err(PageStoreError::Write)?;
@@ -172,7 +174,9 @@ impl PageStore {
         let stored = self.processes.entry(process).or_default();
         for span in pages.iter() {
             let slots = self.slots.allocate(span.bytes());
-            assign_slots(span, slots).into_iter().for_each(|extent| stored.pages.insert(extent));
+            for extent in assign_slots(span, slots) {
+                stored.pages.insert(extent);
+            }
         }
         stored.missing = stored.missing.union(pages);
         Ok(self.backing.ensure_capacity(self.slots.end(), &self.spill_dir)?)
@@ -196,7 +200,9 @@ impl PageStore {
         self.memfds.remove(&process);
         let Some(stored) = self.processes.remove(&process) else { return };
         self.excluded_count -= stored.excluded.iter().len();
-        stored.pages.iter().for_each(|extent| self.slots.release(slot_of(extent)));
+        for extent in stored.pages.iter() {
+            self.slots.release(slot_of(extent));
+        }
     }
 
     /// Sets the address ranges of `process` that were excluded from the CRIU dump and are restored only from
@@ -397,7 +403,9 @@ mod tests {
         let store = || PageStore::create(Path::new("/"), 0).unwrap();
         let mut many = store();
         let most = u32::try_from(PROCESSES_MAX).unwrap();
-        (0..most).for_each(|process| many.set_excluded(process, Ranges::new()).unwrap());
+        for process in 0..most {
+            many.set_excluded(process, Ranges::new()).unwrap();
+        }
         assert!(matches!(many.mark_missing(most, &Ranges::new()), Err(PageStoreError::Processes)));
         assert!(matches!(many.write(most, 0, &[]), Err(PageStoreError::Processes)));
         many.set_excluded(0, all()).unwrap();

@@ -185,7 +185,9 @@ mod tests {
     fn of_file(size: u64, content: &[(u64, &[u8])]) -> Checksums {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(size).unwrap();
-        content.iter().for_each(|(offset, data)| file.as_file().write_all_at(data, *offset).unwrap());
+        for (offset, data) in content.iter() {
+            file.as_file().write_all_at(data, *offset).unwrap();
+        }
         Checksums::of_image("disk", file.path(), &[]).unwrap()
     }
 

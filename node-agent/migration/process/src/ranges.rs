@@ -221,7 +221,9 @@ impl Ranges {
 impl FromIterator<Span> for Ranges {
     fn from_iter<I: IntoIterator<Item = Span>>(spans: I) -> Self {
         let mut ranges = Self::new();
-        spans.into_iter().for_each(|span| ranges.insert(span));
+        for span in spans {
+            ranges.insert(span);
+        }
         ranges
     }
 }

@@ -131,9 +131,9 @@ impl<'a> RestoreRun<'a> {
                 let post_restore_time = self.lap();
                 self.phases.restore += post_restore_time;
                 let result = (self.hook)(notification);
-                self.expected
-                    .iter_mut()
-                    .for_each(|expected| expected.start_early_inspection(self.spec.verify));
+                for expected in self.expected.iter_mut() {
+                    expected.start_early_inspection(self.spec.verify);
+                }
                 self.phases.held = self.lap();
                 result
             }

@@ -64,7 +64,9 @@ pub fn run_commands(report: impl Fn(&str)) {
             }
         }
     };
-    (0..32).for_each(|page| touch(page, true));
+    for page in 0..32 {
+        touch(page, true);
+    }
     report("ready");
     report(&mapping.start.to_string());
     for line in std::io::stdin().lines().map_while(Result::ok) {

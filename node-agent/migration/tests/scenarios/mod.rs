@@ -102,7 +102,9 @@ impl Memory {
     }
 
     fn check(&self) {
-        (0..self.bytes / PAGE).for_each(|page| self.check_page(page));
+        for page in 0..self.bytes / PAGE {
+            self.check_page(page);
+        }
     }
 
     fn check_page(&self, page: usize) {
@@ -112,9 +114,9 @@ impl Memory {
     }
 
     fn check_zeros(&self) {
-        (0..self.bytes / PAGE).for_each(|page| {
+        for page in 0..self.bytes / PAGE {
             assert!(self.page(page).iter().all(|word| *word == 0), "page {page} is not zeros");
-        });
+        }
     }
 
     /// Remaps the memory with a new size, to `to` or to an address chosen by the kernel.
@@ -208,7 +210,9 @@ fn touch() {
     let memory = Memory::filled(128 * MIB, 7);
     on_threads(8, &[], |number| {
         let mut rng = Lcg(number as u64);
-        (0..500).for_each(|_| memory.check_page(rng.below(memory.bytes / PAGE)));
+        for _ in 0..500 {
+            memory.check_page(rng.below(memory.bytes / PAGE));
+        }
         memory.check();
     });
 }
@@ -349,7 +353,9 @@ fn change() {
             3 if part.bytes > 64 * PAGE => {
                 part.part(16, 16).drop_contents();
                 part.part(16, 16).check_zeros();
-                (0..32).filter(|page| !(16..32).contains(page)).for_each(|page| part.check_page(page));
+                for page in (0..32).filter(|page| !(16..32).contains(page)) {
+                    part.check_page(page);
+                }
                 part.part(0, 32).unmap();
                 parts[at] = part.part(32, part.bytes / PAGE - 32);
             }

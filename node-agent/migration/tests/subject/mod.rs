@@ -53,7 +53,9 @@ impl Subject {
             stderr.lines().map_while(Result::ok).for_each(|line| eprintln!("subject: {line}"))
         });
         let subject = Self { child, stdin, pids };
-        subject.pids.iter().for_each(|pid| wait_until_asleep(*pid));
+        for pid in subject.pids.iter() {
+            wait_until_asleep(*pid);
+        }
         subject
     }
 

@@ -53,7 +53,9 @@ impl CgroupRoot {
             return Err(LayoutError::NoFreezer);
         }
         if path.is_absolute() {
-            own.hierarchies.iter_mut().for_each(|hierarchy| hierarchy.dir = hierarchy.mount_point.clone());
+            for hierarchy in own.hierarchies.iter_mut() {
+                hierarchy.dir = hierarchy.mount_point.clone();
+            }
         }
         let relative = path.strip_prefix("/").unwrap_or(path);
         let plain = |part: Component<'_>| matches!(part, Component::Normal(_));

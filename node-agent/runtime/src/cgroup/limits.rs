@@ -302,7 +302,9 @@ mod tests {
     /// Creates a fake single-hierarchy cgroup from regular files, so both cgroup versions can be tested on
     /// any machine.
     fn cgroup(dir: &Path, version: CgroupVersion, files: &[(&str, &str)]) -> Cgroup {
-        files.iter().for_each(|(file, text)| fs::write(dir.join(file), text).expect("write"));
+        for (file, text) in files.iter() {
+            fs::write(dir.join(file), text).expect("write");
+        }
         let controllers = vec![Controller::Cpu, Controller::Memory, Controller::Pids];
         let dir = dir.to_owned();
         Cgroup { hierarchies: vec![Hierarchy { version, controllers, mount_point: dir.clone(), dir }] }

@@ -38,9 +38,13 @@ pub(super) fn assemble(
     // directory.
     attach(root, "/", CWD).context("attach the root filesystem")?;
     let mut mounts = rootfs.submounts.mounts.iter();
-    rootfs.submounts.steps.iter().try_for_each(|step| apply_mount_step(root, step, &mut mounts))?;
+    for step in rootfs.submounts.steps.iter() {
+        apply_mount_step(root, step, &mut mounts)?;
+    }
     if program == InitProgram::Command {
-        bundle.files.iter().try_for_each(|file| write_seed(root, file))?;
+        for file in bundle.files.iter() {
+            write_seed(root, file)?;
+        }
         ensure_working_directory(root, bundle);
     }
     pivot_into(root).context("pivot into the root filesystem")?;

@@ -84,7 +84,9 @@ impl AttachedClients {
 
     /// Sends the container's exit code to all attached clients, even those whose send buffer is full.
     pub(super) fn broadcast_exit(&mut self, code: i32) {
-        self.0.iter().for_each(|listener| drop(set_backlog(&listener.socket, 2 * BACKLOG_BYTES)));
+        for listener in self.0.iter() {
+            let _ = set_backlog(&listener.socket, 2 * BACKLOG_BYTES);
+        }
         self.broadcast(AttachPacket::Exited(code));
     }
 }
@@ -104,7 +106,9 @@ mod tests {
             socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None).unwrap();
         let mut listeners = AttachedClients::default();
         listeners.add(ours);
-        (0..BACKLOG_BYTES / 1024).for_each(|_| listeners.broadcast(AttachPacket::Stdout(&[0; 4096])));
+        for _ in 0..BACKLOG_BYTES / 1024 {
+            listeners.broadcast(AttachPacket::Stdout(&[0; 4096]));
+        }
         listeners.broadcast_exit(7);
         let mut packet = vec![0; AttachPacket::BYTES_MAX];
         let mut others = Vec::new();

@@ -33,7 +33,9 @@ impl Journal {
         let socket = UnixDatagram::unbound()?;
         let mut common = Vec::new();
         socket.set_write_timeout(Some(BATCH_TIME_MAX))?;
-        fields.iter().for_each(|(name, value)| encode(&mut common, name, value.as_bytes()));
+        for (name, value) in fields.iter() {
+            encode(&mut common, name, value.as_bytes());
+        }
         Ok(Journal { socket, common, batch_start: None, retry_at: Instant::now(), dropped: 0 })
     }
 

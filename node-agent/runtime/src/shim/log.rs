@@ -77,7 +77,9 @@ impl LogWriter {
         fs::create_dir_all(dir)?;
         fs::set_permissions(dir, Permissions::from_mode(0o700))?;
         let files = log_files(dir)?;
-        files.values().try_for_each(|path| fs::set_permissions(path, Permissions::from_mode(0o600)))?;
+        for path in files.values() {
+            fs::set_permissions(path, Permissions::from_mode(0o600))?;
+        }
         let start_offset = files.into_keys().next_back().unwrap_or(0);
         let file = open_file(dir, start_offset)?;
         let written = file.metadata()?.len();
@@ -107,7 +109,9 @@ impl LogWriter {
 
     /// Buffers one log record until [`LogWriter::flush`].
     pub(super) fn push(&mut self, stream: &'static str, text: &[u8], is_partial: bool) -> io::Result<()> {
-        self.journal.iter_mut().for_each(|journal| journal.push(stream, text, is_partial));
+        for journal in self.journal.iter_mut() {
+            journal.push(stream, text, is_partial);
+        }
         let b = str::from_utf8(text).is_err().then(|| BASE64_STANDARD.encode(text));
         let m = str::from_utf8(text).unwrap_or_default();
         let before = self.pending.len();
@@ -249,7 +253,9 @@ mod tests {
         }
         log.flush().expect("flush");
         assert!(read(dir.path()).iter().all(|(_, text)| text.lines().count() % 3 == 0));
-        (0..100).for_each(|_| log.push("stdout", b"piece", true).expect("push"));
+        for _ in 0..100 {
+            log.push("stdout", b"piece", true).expect("push");
+        }
         log.flush().expect("flush");
         assert!(read(dir.path()).iter().all(|(_, text)| text.len() <= 600));
     }

@@ -126,7 +126,9 @@ impl ContainerIo {
     /// Copies all remaining output into the log after the container has exited.
     pub(super) fn drain(&mut self) -> io::Result<()> {
         self.read_all()?;
-        (0..self.streams.len()).try_for_each(|index| self.end_line(index))?;
+        for index in 0..self.streams.len() {
+            self.end_line(index)?;
+        }
         self.log.flush()
     }
 

@@ -37,7 +37,9 @@ impl Side {
 
         fs::create_dir(layer.files().join("tree")).unwrap();
         let mut mutator = Mutator::new(&layer.files().join("tree"), seed);
-        (0..200).for_each(|_| mutator.change());
+        for _ in 0..200 {
+            mutator.change();
+        }
         drop(mutator);
         let mut touch = std::process::Command::new("find");
         touch
@@ -185,7 +187,9 @@ fn inodes_survive_much_churn_in_a_tmpfs() {
     let dir = File::open(&tmpfs).unwrap();
 
     for name in ["b", "a"] {
-        (0..20_000).for_each(|_| drop(create_unnamed(&dir).unwrap()));
+        for _ in 0..20_000 {
+            create_unnamed(&dir).unwrap();
+        }
         fs::write(tmpfs.join(name), name).unwrap();
     }
     transfer.finish_and_compare();

@@ -160,7 +160,9 @@ impl Task {
             restore_until(&node, &self.bundle, &bundle, &checkpoint, RestoreHook::PostRestore);
         let moved = Self { program: self.program, bundle, container, node };
         let after = moved.terminals();
-        before.iter().zip(&after).for_each(|(before, after)| assert_eq!(before, after));
+        for (before, after) in before.iter().zip(&after) {
+            assert_eq!(before, after);
+        }
         assert_eq!(before.len(), after.len());
         moved.container.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
         while !matches!(events.next_within(TEST_TIMEOUT).expect("in time"), Some(ShimEvent::Restored { .. }))

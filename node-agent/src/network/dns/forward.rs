@@ -104,7 +104,9 @@ impl Forwarder {
             Ok(found) => {
                 let mut records = found.answers().to_vec();
                 // A record that was found through a search domain gets the queried name back.
-                records.iter_mut().filter(|_| is_bare).for_each(|record| record.name = name.clone());
+                for record in records.iter_mut().filter(|_| is_bare) {
+                    record.name = name.clone();
+                }
                 (ResponseCode::NoError, records)
             }
             Err(NetError::Dns(DnsError::NoRecordsFound(none))) => (none.response_code, Vec::new()),

@@ -132,7 +132,9 @@ impl EndpointMap {
     /// Resets the Raft log indexes of the cached endpoint locations, so that any scheduler's update replaces
     /// them.
     pub(super) fn forget_indexes(&mut self) {
-        self.followed.values_mut().flatten().for_each(|reported| reported.index = 0);
+        for reported in self.followed.values_mut().flatten() {
+            reported.index = 0;
+        }
     }
 
     /// Applies a scheduler's update of endpoint locations. Addresses that are unused or on this node are
@@ -158,7 +160,9 @@ impl EndpointMap {
             |address: &Ipv4Addr| idle.get(address).is_none_or(|idle| *idle >= ENDPOINT_IDLE_TIMEOUT);
         let known = self.followed.iter().filter(|(_, reported)| reported.is_some());
         let left: BTreeSet<_> = known.map(|(address, _)| *address).filter(is_idle).collect();
-        left.iter().for_each(|address| self.unsubscribe(*address));
+        for address in left.iter() {
+            self.unsubscribe(*address);
+        }
         left
     }
 }

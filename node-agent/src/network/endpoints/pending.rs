@@ -53,7 +53,9 @@ impl PendingLookups {
     pub(super) fn expire(&mut self, now: Instant) -> Vec<Ipv4Addr> {
         let late = self.addresses.iter().filter(|(_, asked)| now - asked.since > LOOKUP_TIMEOUT);
         let late: Vec<Ipv4Addr> = late.map(|(address, _)| *address).collect();
-        late.iter().for_each(|address| drop(self.take(*address)));
+        for address in late.iter() {
+            let _ = self.take(*address);
+        }
         late
     }
 }

@@ -223,7 +223,9 @@ pub(super) mod tests {
         // The file that is being read is deleted.
         let fourth = write(&logs, third, 6..7);
         write(&logs, fourth, 7..8);
-        log_files(&logs).unwrap().values().take(3).for_each(|path| fs::remove_file(path).unwrap());
+        for path in log_files(&logs).unwrap().values().take(3) {
+            fs::remove_file(path).unwrap();
+        }
         assert_eq!(texts(&mut log), "6 7");
         write(&logs, fourth, 8..9);
         fs::rename(&logs, &previous).unwrap();

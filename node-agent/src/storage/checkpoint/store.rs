@@ -45,7 +45,9 @@ impl CheckpointStore {
             Some(DIGEST_EXTENSION) => !path.with_extension(CHECKPOINT_EXTENSION).exists(),
             Some(_) | None => false,
         };
-        entries(&dir)?.filter(is_left).try_for_each(|path| remove_file(&path))?;
+        for path in entries(&dir)?.filter(is_left) {
+            remove_file(&path)?;
+        }
         Ok(CheckpointStore { dir, next: AtomicU64::new(1), rename_lock: Mutex::default() })
     }
 

@@ -122,9 +122,10 @@ async fn ensure_local(checkpoints: &Checkpoints, assigned: &CheckpointAssignment
             Err(error) => failures.push(format!("{holder}: {error:#}")),
         }
     }
-    match failures.is_empty() {
-        true => bail!("no available node has the file of checkpoint {name}"),
-        false => bail!("failed to fetch checkpoint {name}: {}", failures.join("; ")),
+    if failures.is_empty() {
+        bail!("no available node has the file of checkpoint {name}")
+    } else {
+        bail!("failed to fetch checkpoint {name}: {}", failures.join("; "))
     }
 }
 

@@ -382,13 +382,14 @@ fn manifest_reference_shows_defaults() {
     fn check(default: &serde_json::Value, shown: &serde_json::Value, place: &str) {
         match default {
             serde_json::Value::Object(fields) => {
-                fields.iter().for_each(|(key, value)| check(value, &shown[key], &format!("{place}/{key}")));
+                for (key, value) in fields.iter() {
+                    check(value, &shown[key], &format!("{place}/{key}"));
+                }
             }
             serde_json::Value::Array(items) => {
-                items
-                    .iter()
-                    .enumerate()
-                    .for_each(|(i, value)| check(value, &shown[i], &format!("{place}/{i}")));
+                for (i, value) in items.iter().enumerate() {
+                    check(value, &shown[i], &format!("{place}/{i}"));
+                }
             }
             default => assert_eq!(default, shown, "{place}"),
         }

@@ -117,7 +117,9 @@ impl MigrationStats {
         const ROUNDS_MAX: usize = 2048;
         const REASON_BYTES_MAX: usize = 512;
         self.steps.truncate(STEPS_MAX);
-        self.steps.iter_mut().for_each(|step| crate::event::shorten(&mut step.name, STEP_NAME_BYTES_MAX));
+        for step in self.steps.iter_mut() {
+            crate::event::shorten(&mut step.name, STEP_NAME_BYTES_MAX);
+        }
         self.rounds.truncate(ROUNDS_MAX);
         crate::event::shorten(&mut self.engine_reason, REASON_BYTES_MAX);
     }

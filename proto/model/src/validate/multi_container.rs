@@ -37,7 +37,9 @@ pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) 
         if container.is_init {
             check_init(found, container);
         }
-        all[..i].iter().for_each(|earlier| check_pair(found, container, earlier));
+        for earlier in all[..i].iter() {
+            check_pair(found, container, earlier);
+        }
     }
 }
 

@@ -50,9 +50,10 @@ pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> OpResult {
         return Err(stale(format!("{pending} needs capacity on {node}")));
     }
     let mode = state.balancer().mode;
-    let why = match mode.migrates() {
-        true => "no migration could free enough capacity".into(),
-        false => format!("the balancer doesn't migrate tasks in mode `{mode}`"),
+    let why = if mode.migrates() {
+        "no migration could free enough capacity".into()
+    } else {
+        format!("the balancer doesn't migrate tasks in mode `{mode}`")
     };
     for victim in victims {
         let message = format!("preempted by higher-priority task {pending} on {node}; {why}");

@@ -196,7 +196,9 @@ pub(super) fn is_redundant(state: &State, node: &NodeName, report: &CheckpointRe
 /// checkpoint.
 pub(super) fn forget_unreported(state: &mut State, node: &NodeName, reported: &[CheckpointReport]) {
     let gone: Vec<Checkpoint> = unreported(state, node, reported).cloned().collect();
-    gone.into_iter().for_each(|checkpoint| remove_holder(state, checkpoint, node));
+    for checkpoint in gone {
+        remove_holder(state, checkpoint, node);
+    }
 }
 
 /// The checkpoints whose files a node holds according to the replicated state, but that the node didn't
@@ -235,7 +237,9 @@ fn fail(state: &mut State, checkpoint: Checkpoint, failure: &str) {
     let mut failed = failed(state, &workload);
     failed.retain(|name| !attempts.contains(name));
     let surplus = failed.len().saturating_sub(FAILED_CHECKPOINTS_KEPT);
-    failed.iter().take(surplus).for_each(|name| state.remove_checkpoint(name));
+    for name in failed.iter().take(surplus) {
+        state.remove_checkpoint(name);
+    }
     collect_garbage(state);
 }
 
@@ -265,7 +269,9 @@ fn last_attempts(state: &State, workload: &WorkloadName) -> BTreeSet<CheckpointN
 
 /// Removes the failed checkpoints of a deleted workload.
 pub(super) fn forget_failed(state: &mut State, workload: &WorkloadName) {
-    failed(state, workload).iter().for_each(|name| state.remove_checkpoint(name));
+    for name in failed(state, workload).iter() {
+        state.remove_checkpoint(name);
+    }
 }
 
 /// Fails all in-progress checkpoints that satisfy a condition.
@@ -315,7 +321,9 @@ fn collect_garbage(state: &mut State) {
     }
     let deleted = state.checkpoints().values().filter(|c| c.deleted && !bases.contains(&c.name));
     let names: Vec<CheckpointName> = deleted.map(|c| c.name.clone()).collect();
-    names.iter().for_each(|name| state.remove_checkpoint(name));
+    for name in names.iter() {
+        state.remove_checkpoint(name);
+    }
 }
 
 /// Records a checkpoint file that was uploaded to a node. Its task and its secrets are those in the namespace of its

@@ -103,12 +103,11 @@ fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
     let Some(complete) = group.complete_replica().cloned() else {
         return detach_with_warning(state, volumes);
     };
-    let missing = match complete.in_sync {
-        true => "no writes were lost".to_owned(),
-        false => {
-            let lag = humantime::format_duration(VolumeGroup::lag(&complete, ended_ms));
-            format!("the last {lag} of writes are missing")
-        }
+    let missing = if complete.in_sync {
+        "no writes were lost".to_owned()
+    } else {
+        let lag = humantime::format_duration(VolumeGroup::lag(&complete, ended_ms));
+        format!("the last {lag} of writes are missing")
     };
     let promoted: Vec<Volume> = volumes.iter().filter_map(|volume| promoted(volume, &complete)).collect();
     let without_promoted = |mut volume: Volume| {

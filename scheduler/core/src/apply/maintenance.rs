@@ -47,7 +47,9 @@ pub(super) fn pause_after_hold(state: &mut State) {
 }
 
 fn start(state: &mut State, spec: &MaintenanceSpec, nodes: &[NodeName]) -> Result<Maintenance, Refusal> {
-    nodes.iter().try_for_each(|node| state.require_node(node).map(drop))?;
+    for node in nodes.iter() {
+        state.require_node(node).map(drop)?;
+    }
     if nodes.is_empty() {
         return Err(refusal("no node is selected"));
     }

@@ -106,7 +106,9 @@ fn mark_restored(state: &mut State, id: MigrationId) {
     state.put_migration(migration);
     let members = migration_group::members_of(state, id).unwrap_or_default();
     if members.iter().all(|member| may_commit(state, member)) {
-        members.into_iter().for_each(|member| commit(state, member));
+        for member in members {
+            commit(state, member);
+        }
     }
 }
 
@@ -258,5 +260,7 @@ pub(super) fn finish_all(state: &mut State, task: &TaskId) {
 fn finish_where(state: &mut State, condition: impl Fn(&State, &Migration) -> bool) {
     let open = state.migrations().values().filter(|m| !m.phase.is_final() && condition(state, m));
     let ids: Vec<MigrationId> = open.map(|m| m.id).collect();
-    ids.into_iter().for_each(|id| finish(state, id));
+    for id in ids {
+        finish(state, id);
+    }
 }

@@ -278,9 +278,10 @@ fn set_silent(state: &mut State, name: &NodeName, silent: bool) {
         // Watchers must see that the tasks' readiness has changed.
         state.announce_tasks_on(name);
         announce_isolated(state);
-        match silent {
-            true => state.warn(name, "Silent", "node is missing heartbeats; its lease is about to expire"),
-            false => state.info(name, "HeartbeatResumed", "node is sending heartbeats again"),
+        if silent {
+            state.warn(name, "Silent", "node is missing heartbeats; its lease is about to expire")
+        } else {
+            state.info(name, "HeartbeatResumed", "node is sending heartbeats again")
         }
     }
 }
@@ -480,9 +481,10 @@ pub(super) fn record_drain_result(state: &mut State, name: &NodeName, blocked: &
         state.warn(task, "DrainBlocked", format!("task can't be moved off {name}: {reason}"));
     }
     let left: Vec<String> = blocked.iter().map(|one| one.task.to_string()).collect();
-    match left.is_empty() {
-        true => state.info(name, "Drained", "no tasks left to migrate"),
-        false => state.warn(name, "NotDrained", format!("drain is blocked by {}", left.join(", "))),
+    if left.is_empty() {
+        state.info(name, "Drained", "no tasks left to migrate")
+    } else {
+        state.warn(name, "NotDrained", format!("drain is blocked by {}", left.join(", ")))
     }
     state.edit_node(name, |node| {
         node.left_by_drain = Some(blocked.iter().map(|one| one.task.clone()).collect())

@@ -14,19 +14,31 @@ use dray_model::{DesiredState, Task, TaskPhase};
 pub(super) fn apply(state: &mut State, all: &NodeReport) -> OpResult {
     let node = &all.node;
     nodes::check_session(state, node, all.session)?;
-    all.discarded_volumes.iter().for_each(|dir| state.volume_discarded(node, dir));
+    for dir in all.discarded_volumes.iter() {
+        state.volume_discarded(node, dir);
+    }
     volume_replicas::apply_reports(state, node, &all.replicas);
-    all.disk_pressure.iter().for_each(|now| nodes::record_disk_pressure(state, node, *now));
+    for now in all.disk_pressure.iter() {
+        nodes::record_disk_pressure(state, node, *now);
+    }
     if let Some(failures) = &all.failures {
         nodes::record_faults(state, node, failures);
     }
     if all.all_checkpoints {
         checkpoints::forget_unreported(state, node, &all.checkpoints);
     }
-    all.tasks.iter().for_each(|report| observe(state, node, report));
-    all.migrations.iter().for_each(|report| progress(state, node, report));
-    all.images.iter().for_each(|report| images::apply_report(state, node, report));
-    all.checkpoints.iter().for_each(|report| checkpoints::apply_report(state, node, report));
+    for report in all.tasks.iter() {
+        observe(state, node, report);
+    }
+    for report in all.migrations.iter() {
+        progress(state, node, report);
+    }
+    for report in all.images.iter() {
+        images::apply_report(state, node, report);
+    }
+    for report in all.checkpoints.iter() {
+        checkpoints::apply_report(state, node, report);
+    }
     Ok(Reply::Done)
 }
 
@@ -51,9 +63,10 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
     } else if old.phase != new.phase || old.restarts != new.restarts {
         record_phase_event(state, node, report);
     } else if old.unready != new.unready {
-        match report.unready {
-            true => state.warn(&report.task, "NotReady", &report.message),
-            false => state.info(&report.task, "Ready", format!("on {node}")),
+        if report.unready {
+            state.warn(&report.task, "NotReady", &report.message)
+        } else {
+            state.info(&report.task, "Ready", format!("on {node}"))
         }
     }
     state.edit_task(&report.task, |task| {

@@ -106,7 +106,9 @@ mod tests {
             .map(|text| (dir(text), STORED))
             .into();
         let op = plan_record_volumes(&state, &node, &all).unwrap();
-        (0..2).for_each(|_| drop(run(&mut state, op.clone()).unwrap()));
+        for _ in 0..2 {
+            run(&mut state, op.clone()).unwrap();
+        }
         let listed =
             state.volumes().records().values().map(|volume| format!("{} in {}", volume.id, volume.dir));
         assert_eq!(

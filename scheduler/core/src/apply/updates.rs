@@ -123,8 +123,9 @@ pub(super) fn set_paused(state: &mut State, name: &WorkloadName, paused: bool) -
 fn active_rollout(state: &State, name: &WorkloadName, revision: u64) -> Result<Workload, Refusal> {
     let workload = state.require_workload(name)?.clone();
     let is_active = workload.revision == revision && workload.rollout.is_some_and(|rollout| !rollout.paused);
-    match is_active && !workload.deleting {
-        true => Ok(workload),
-        false => Err(stale(format!("workload {name} is being updated to revision {revision}"))),
+    if is_active && !workload.deleting {
+        Ok(workload)
+    } else {
+        Err(stale(format!("workload {name} is being updated to revision {revision}")))
     }
 }

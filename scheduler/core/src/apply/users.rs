@@ -175,8 +175,12 @@ mod tests {
                 }),
             )
         };
-        (0..2 * TOKENS_MAX).for_each(|id| drop(create(id, 0).unwrap()));
-        (0..TOKENS_MAX).for_each(|id| drop(create(id, u64::MAX).unwrap()));
+        for id in 0..2 * TOKENS_MAX {
+            create(id, 0).unwrap();
+        }
+        for id in 0..TOKENS_MAX {
+            create(id, u64::MAX).unwrap();
+        }
         assert!(create(TOKENS_MAX, 1).is_err());
     }
 }

@@ -81,9 +81,12 @@ pub(super) fn release_replicas(state: &mut State, mut volume: Volume) -> Volume 
 
 /// Marks a volume as writable by a newly placed task. Replicas that were in sync start to lag now.
 pub(super) fn open_for_writing(state: &State, volume: Volume) -> Volume {
-    let lagging = |replica: VolumeReplica| match replica.in_sync {
-        true => VolumeReplica { at_ms: Some(state.clock_ms()), in_sync: false, ..replica },
-        false => replica,
+    let lagging = |replica: VolumeReplica| {
+        if replica.in_sync {
+            VolumeReplica { at_ms: Some(state.clock_ms()), in_sync: false, ..replica }
+        } else {
+            replica
+        }
     };
     Volume {
         generation: volume.generation + 1,

@@ -78,7 +78,9 @@ pub(super) fn detach(state: &mut State, volumes: Vec<Volume>) -> Vec<VolumeId> {
     let Some(first) = volumes.first() else { return Vec::new() };
     let number = free_number(state, &first.id.task);
     let rename = |volume: Volume| Volume { id: volume.id.detached(number), destination: None, ..volume };
-    volumes.iter().for_each(|volume| state.remove_volume(&volume.id));
+    for volume in volumes.iter() {
+        state.remove_volume(&volume.id);
+    }
     let volumes: Vec<Volume> = volumes.into_iter().map(rename).collect();
     let names = volumes.iter().map(|volume| volume.id.clone()).collect();
     put_without_replicas(state, volumes);
@@ -221,9 +223,12 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResul
     check_within("to", &to.to_string(), id.task.namespace())?;
     let group = existing_group(state, id)?;
     let is_whole = id.is_detached() && id.base_name() == to.name;
-    let target = |volume: &Volume| match is_whole {
-        true => VolumeId { task: to.task.clone(), name: volume.id.base_name().to_owned() },
-        false => to.clone(),
+    let target = |volume: &Volume| {
+        if is_whole {
+            VolumeId { task: to.task.clone(), name: volume.id.base_name().to_owned() }
+        } else {
+            to.clone()
+        }
     };
     let members = group.volumes().filter(|volume| is_whole || volume.id == *id);
     let swaps: Vec<(Volume, VolumeId)> = members.map(|volume| (volume.clone(), target(volume))).collect();
@@ -239,9 +244,10 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResul
         state.info(&to, "Attached", format!("attached from {}", volume.id));
         state.put_volume(Volume { id: to, ..volume });
     }
-    match id.is_detached() {
-        true => put_without_replicas(state, replaced),
-        false => replaced.into_iter().for_each(|volume| state.put_volume(volume)),
+    if id.is_detached() {
+        put_without_replicas(state, replaced)
+    } else {
+        replaced.into_iter().for_each(|volume| state.put_volume(volume))
     }
     Ok(Reply::Done)
 }

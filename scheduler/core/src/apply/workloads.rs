@@ -241,9 +241,10 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
     // A cron workload uses the new template from its next run; the active run isn't disturbed.
     let is_new_revision = (retemplated || is_readdressed) && spec.kind != WorkloadKind::Cron;
     let revision = if is_new_revision { old.revision + 1 } else { old.revision };
-    let message = match is_new_revision {
-        true => format!("revision: {revision}, {}", describe_scale(&spec)),
-        false => describe_scale(&spec),
+    let message = if is_new_revision {
+        format!("revision: {revision}, {}", describe_scale(&spec))
+    } else {
+        describe_scale(&spec)
     };
     if spec.lease_ms() > old.spec.lease_ms() {
         state.lengthen_leases(&old.name, spec.lease_ms());
@@ -257,9 +258,10 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
         state.update_template_in_place(&old.name, revision, &new.spec.template);
         volume_expansion::expand_all(state, &old, &new.spec.template);
     }
-    match is_new_revision {
-        true => put_next(state, &old, new, RevisionOrigin::Apply),
-        false => state.put_workload(new),
+    if is_new_revision {
+        put_next(state, &old, new, RevisionOrigin::Apply)
+    } else {
+        state.put_workload(new)
     }
     reassign_slots_of(state, &old.name);
     state.info(&old.name, "Updated", message);

@@ -47,9 +47,8 @@ pub(super) fn relieve(planner: &mut Planner<'_>) {
 
 /// Returns up to 64 nodes whose contention could justify a migration, those short of memory first.
 pub(super) fn contended<'a>(planner: &Planner<'a>) -> Vec<&'a Node> {
-    let is_contended = |load: &NodeLoad| match planner.is_quiet {
-        true => load.is_short_of_memory(),
-        false => load.cost() > planner.min_price(load.cores),
+    let is_contended = |load: &NodeLoad| {
+        if planner.is_quiet { load.is_short_of_memory() } else { load.cost() > planner.min_price(load.cores) }
     };
     let nodes = planner.state.nodes().values().filter(|node| !node.draining);
     let nodes = nodes.filter(|node| planner.snapshot.load(&node.name).is_some_and(is_contended)).collect();

@@ -98,7 +98,9 @@ fn restore<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &'a Node, broken
             .tasks_on(&node.name)
             .filter(|other| other.id.workload == *workload && other.id != task.id);
         // Ignore conflicting tasks that can't migrate either; the violation was reported above.
-        avoided.for_each(|other| drop(evict(planner, other, &reason)));
+        for other in avoided {
+            let _ = evict(planner, other, &reason);
+        }
     }
 }
 

@@ -157,7 +157,9 @@ impl<'a> ClusterSnapshot<'a> {
         let stops = |task: &&Task| {
             task.desired == DesiredState::Stop && !state.is_vacant(task) && !state.has_exited(task)
         };
-        tasks.filter(stops).for_each(|task| self.remove(task));
+        for task in tasks.filter(stops) {
+            self.remove(task);
+        }
     }
 
     /// Reserves disk space on a node for a volume replica.

@@ -47,9 +47,10 @@ impl<'a> PendingReasons<'a> {
         let is_common =
             !is_pinned && task.node.is_none() && task.restore.is_none() && task.suspended.is_none();
         let explain = || pending_reason(self.state, task);
-        match is_common {
-            true => self.common.entry(&task.id.workload).or_insert_with(explain).clone(),
-            false => explain(),
+        if is_common {
+            self.common.entry(&task.id.workload).or_insert_with(explain).clone()
+        } else {
+            explain()
         }
     }
 }

@@ -89,8 +89,12 @@ fn has_current_task(state: &State, checkpoint: &Checkpoint) -> bool {
 fn checkpoints_by_task(state: &State) -> PolicyCheckpoints<'_> {
     let mut made = PolicyCheckpoints::new();
     let own = policy_checkpoints(state).filter(|c| has_current_task(state, c));
-    own.for_each(|c| made.entry(&c.subject.task).or_default().push(c));
-    made.values_mut().for_each(|all| all.sort_unstable_by_key(|c| (c.created_ms, &c.name)));
+    for c in own {
+        made.entry(&c.subject.task).or_default().push(c);
+    }
+    for all in made.values_mut() {
+        all.sort_unstable_by_key(|c| (c.created_ms, &c.name));
+    }
     made
 }
 

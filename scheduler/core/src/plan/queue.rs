@@ -40,7 +40,9 @@ pub(super) fn plan_admissions(state: &State, now_ms: u64, config: &PlannerConfig
             continue;
         }
         plan.push(reserve_op(state, first.id, &scopes, config), "next in the migration queue");
-        scopes.into_iter().for_each(|scope| *admitted.entry(scope).or_insert(0) += 1);
+        for scope in scopes {
+            *admitted.entry(scope).or_insert(0) += 1;
+        }
     }
 }
 

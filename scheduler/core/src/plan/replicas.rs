@@ -27,7 +27,9 @@ fn plan_surplus(state: &State, workload: &Workload, plan: &mut Plan) {
     // Keep the exited tasks of a finished job for their logs.
     let is_kept = |task: &Task| workload.is_finished() && task.observed.phase == TaskPhase::Exited;
     let surplus = state.tasks_of(&workload.name).rev().filter(|task| !workload.wants(task.id.slot));
-    surplus.filter(|task| !is_kept(task)).for_each(|task| plan_removal(state, task, &reason, plan));
+    for task in surplus.filter(|task| !is_kept(task)) {
+        plan_removal(state, task, &reason, plan);
+    }
 }
 
 fn plan_missing(state: &State, workload: &Workload, free_addresses: &mut usize, plan: &mut Plan) {

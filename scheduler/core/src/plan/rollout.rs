@@ -306,9 +306,10 @@ impl<'a> Update<'a> {
                 SlotStatus::Failed(failure(task, &format!("exited with code {code} and was restarted")))
             }
             TaskPhase::Running if task.observed.is_ready() => {
-                match self.elapsed(*last_transition_ms) >= min_ready {
-                    true => SlotStatus::Steady,
-                    false => SlotStatus::Progressing,
+                if self.elapsed(*last_transition_ms) >= min_ready {
+                    SlotStatus::Steady
+                } else {
+                    SlotStatus::Progressing
                 }
             }
             // Failures from before the user resumed the update don't count.

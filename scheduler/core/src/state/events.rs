@@ -196,7 +196,9 @@ fn buckets_of(event: &Event) -> Vec<(RetentionBucket, usize)> {
 impl From<StoredEvents> for EventLog {
     fn from(stored: StoredEvents) -> EventLog {
         let mut events = EventLog::default();
-        stored.into_iter().for_each(|(position, event)| events.insert(position, event));
+        for (position, event) in stored {
+            events.insert(position, event);
+        }
         events
     }
 }

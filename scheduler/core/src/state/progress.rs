@@ -34,7 +34,9 @@ impl TaskCounts {
 impl ReconcileIndex {
     pub(super) fn of(tables: &StateTables) -> ReconcileIndex {
         let mut progress = ReconcileIndex::default();
-        tables.workloads.keys().for_each(|name| progress.recount(tables, name));
+        for name in tables.workloads.keys() {
+            progress.recount(tables, name);
+        }
         progress
     }
 
@@ -91,7 +93,9 @@ impl ReconcileIndex {
         tasks: impl IntoIterator<Item = &'a TaskId>,
     ) {
         let names: BTreeSet<&WorkloadName> = tasks.into_iter().map(|task| &task.workload).collect();
-        names.into_iter().for_each(|name| self.recount(tables, name));
+        for name in names {
+            self.recount(tables, name);
+        }
     }
 
     fn update_settled(&mut self, tables: &StateTables, name: &WorkloadName) {

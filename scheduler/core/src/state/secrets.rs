@@ -140,7 +140,9 @@ impl State {
         }
         *old = new;
         let tasks: Vec<Task> = self.tasks_of(name).cloned().collect();
-        tasks.iter().for_each(|task| self.affect_task(task));
+        for task in tasks.iter() {
+            self.affect_task(task);
+        }
         true
     }
 

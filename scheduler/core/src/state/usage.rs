@@ -161,8 +161,12 @@ impl AllocationIndex {
             usage.count_task(tables, task);
             usage.devices.update(&task.id, DeviceRange::default(), task.devices);
         }
-        tables.migrations.records.values().for_each(|m| usage.count_migration(tables, m));
-        tables.volumes.records().values().for_each(|volume| usage.count_volume(volume));
+        for m in tables.migrations.records.values() {
+            usage.count_migration(tables, m);
+        }
+        for volume in tables.volumes.records().values() {
+            usage.count_volume(volume);
+        }
         usage
     }
 

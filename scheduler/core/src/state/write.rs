@@ -200,12 +200,22 @@ impl State {
             self.tasks_of(name).filter(|task| task.revision == revision).cloned().collect();
         let migrations = self.migrations().values().filter(|migration| migration.task.workload == *name);
         let migrations: Vec<Migration> = migrations.cloned().collect();
-        tasks.iter().for_each(|task| self.usage.drop_task(&self.tables, task));
-        migrations.iter().for_each(|migration| self.usage.drop_migration(&self.tables, migration));
+        for task in tasks.iter() {
+            self.usage.drop_task(&self.tables, task);
+        }
+        for migration in migrations.iter() {
+            self.usage.drop_migration(&self.tables, migration);
+        }
         self.keep_template(name, revision, adjusted.into());
-        tasks.iter().for_each(|task| self.usage.count_task(&self.tables, task));
-        migrations.iter().for_each(|migration| self.usage.count_migration(&self.tables, migration));
-        tasks.iter().for_each(|task| self.affect_task(task));
+        for task in tasks.iter() {
+            self.usage.count_task(&self.tables, task);
+        }
+        for migration in migrations.iter() {
+            self.usage.count_migration(&self.tables, migration);
+        }
+        for task in tasks.iter() {
+            self.affect_task(task);
+        }
     }
 
     pub(crate) fn remove_workload(&mut self, name: &WorkloadName) {
@@ -263,13 +273,16 @@ impl State {
         self.progress.count_task(&self.tables, &task);
         // A status change that only confirms the assignment doesn't affect any node.
         if !same {
-            old.iter().for_each(|old| self.affect_task(old));
+            for old in old.iter() {
+                self.affect_task(old);
+            }
             self.affect_task(&task);
         }
         let id = task.id.clone();
-        match task.restore.is_some() {
-            true => self.restoring.insert(id.clone()),
-            false => self.restoring.remove(&id),
+        if task.restore.is_some() {
+            self.restoring.insert(id.clone())
+        } else {
+            self.restoring.remove(&id)
         };
         let replaced = old.is_some_and(|old| old.revision != task.revision);
         self.tables.tasks.insert(id.clone(), task.into());
@@ -408,9 +421,9 @@ impl State {
             for (revision, template) in revisions.iter().filter(|(_, template)| uses(template)) {
                 let mut template = Template::clone(template);
                 let containers = template.containers.iter_mut();
-                containers
-                    .filter(|one| one.image == image.reference)
-                    .for_each(|one| one.image = image.pinned());
+                for one in containers.filter(|one| one.image == image.reference) {
+                    one.image = image.pinned();
+                }
                 self.keep_template(name, *revision, template.into());
             }
         }

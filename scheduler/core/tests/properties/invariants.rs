@@ -60,7 +60,9 @@ fn without_holders(state: &State, node: &NodeName) -> Assignment {
     let migrating = assignment.migrations.values_mut().map(|migration| &mut migration.task);
     let tasks = assignment.tasks.values_mut().chain(migrating);
     let images = tasks.filter_map(|task| task.image.as_mut()).chain(assignment.images.values_mut());
-    images.for_each(|image| image.holders.clear());
+    for image in images {
+        image.holders.clear();
+    }
     assignment
 }
 

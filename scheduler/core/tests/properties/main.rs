@@ -324,7 +324,9 @@ impl World {
         let nodes = (0..3).map(|node| Input::Register { node, boot: 0 });
         let spec = Input::Apply { workload: 0, replicas: 2, memory_mib: 200, never: false, wait: false };
         let obey = (0..3).map(|node| Input::SyncTasks { node });
-        nodes.for_each(|input| world.run(&input).unwrap());
+        for input in nodes {
+            world.run(&input).unwrap();
+        }
         world.apply(import(0, 0)).unwrap().unwrap();
         for input in [spec, Input::Plan, Input::Plan].into_iter().chain(obey) {
             world.run(&input).unwrap();

@@ -61,7 +61,9 @@ pub(super) fn orders(log: &str) -> BTreeMap<String, Option<String>> {
     let lines = log.lines().filter_map(|line| serde_json::from_str::<Line>(line).ok());
     let orders = lines.filter(|line| ["tls.obtain", "tls.renew"].contains(&line.logger.as_str()));
     let outcome = |Line { msg, identifier, mut error, .. }| {
-        error.iter_mut().for_each(|error| shorten(error, ERROR_BYTES_MAX));
+        for error in error.iter_mut() {
+            shorten(error, ERROR_BYTES_MAX);
+        }
         (error.is_some() || msg.ends_with("successfully")).then_some((identifier, error))
     };
     orders.filter_map(outcome).collect()

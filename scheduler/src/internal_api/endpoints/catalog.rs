@@ -70,7 +70,9 @@ impl Catalog {
                 touched.insert(task.workload.clone());
             }
         }
-        touched.into_iter().for_each(|name| self.put(service(state, &name), name));
+        for name in touched {
+            self.put(service(state, &name), name);
+        }
         debug_assert!(self.services.iter().all(|(name, (_, known))| *known == service(state, name)));
         if has_new_nodes {
             let node = |node: &dray_model::Node| {

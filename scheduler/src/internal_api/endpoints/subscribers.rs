@@ -76,7 +76,9 @@ impl Subscribers {
     pub(super) fn close(&mut self, stream: StreamId) {
         let Some(subscriber) = self.streams.remove(&stream) else { return };
         self.by_node.remove(&subscriber.node);
-        subscriber.addresses.iter().for_each(|address| self.forget(*address, stream));
+        for address in subscriber.addresses.iter() {
+            self.forget(*address, stream);
+        }
         subscriber.wake.notify_one();
     }
 
@@ -111,7 +113,9 @@ impl Subscribers {
         let Some(subscriber) = self.streams.get_mut(&stream) else { return };
         subscriber.addresses.retain(|address| !unwanted.contains(address));
         subscriber.pending.retain(|address| !unwanted.contains(address));
-        unwanted.iter().for_each(|address| self.forget(*address, stream));
+        for address in unwanted.iter() {
+            self.forget(*address, stream);
+        }
     }
 
     fn forget(&mut self, address: Ipv4Addr, stream: StreamId) {

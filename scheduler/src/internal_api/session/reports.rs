@@ -64,7 +64,9 @@ impl PendingReports {
         }
         let tasks: Vec<TaskReport> = convert_all(report.tasks)?;
         let mut migrations: Vec<MigrationReport> = convert_all(report.migrations)?;
-        migrations.iter_mut().for_each(|report| report.stats.bound());
+        for report in migrations.iter_mut() {
+            report.stats.bound();
+        }
         let checkpoints: Vec<CheckpointReport> = convert_all(report.checkpoints)?;
         let images: Vec<ImageReport> = convert_all(report.images)?;
         if self.batch.images.len() + images.len() > IMAGES_MAX {
@@ -142,8 +144,12 @@ fn convert_all<W: TryInto<T>, T>(messages: Vec<W>) -> Result<Vec<T>, W::Error> {
 /// state.
 fn truncate_texts(report: &mut wire::Report) {
     use wire::checkpoint_report::Event;
-    report.tasks.iter_mut().for_each(|task| shorten(&mut task.message, MESSAGE_BYTES_MAX));
-    report.migrations.iter_mut().for_each(|migration| shorten(&mut migration.failure, FAILURE_BYTES_MAX));
+    for task in report.tasks.iter_mut() {
+        shorten(&mut task.message, MESSAGE_BYTES_MAX);
+    }
+    for migration in report.migrations.iter_mut() {
+        shorten(&mut migration.failure, FAILURE_BYTES_MAX);
+    }
     for warning in &mut report.warnings {
         shorten(&mut warning.reason, REASON_BYTES_MAX);
         shorten(&mut warning.message, MESSAGE_BYTES_MAX);

@@ -195,7 +195,9 @@ impl<'a> FaultInjection<'a> {
 }
 
 fn kill_all(pids: &[i32]) -> Result<bool> {
-    pids.iter().try_for_each(|pid| process::kill_and_wait(*pid))?;
+    for pid in pids.iter() {
+        process::kill_and_wait(*pid)?;
+    }
     Ok(!pids.is_empty())
 }
 

@@ -161,7 +161,9 @@ fn neighbors_yield_cpu_only_during_freeze() -> Result<()> {
         cluster.import("busybox")?;
         cluster.ctl(&["cordon", "node-2"])?;
         let container = burner(&json!({ "requests": { "cpu": "250m" } }));
-        ["frozen", "neighbor"].iter().try_for_each(|name| start(cluster, name, container.clone()))?;
+        for name in ["frozen", "neighbor"].iter() {
+            start(cluster, name, container.clone())?;
+        }
         cluster.ctl(&["uncordon", "node-2"])?;
         let class = |task| cluster.cgroup_files(task, "cpu", &["cpu.idle", "cpu.shares", "cpu.weight"]);
         let normal = class("neighbor-0")?;
@@ -200,7 +202,9 @@ fn campaign_rules_capacity_autoscaling_and_leader_change() -> Result<()> {
         let sleeper = |memory: &str| json!({ "image": "busybox:1", "command": ["sleep", "9999"], "resources": { "requests": { "memory": memory } } });
         cluster.import("busybox")?;
         cluster.ctl(&["balancer", "--mode", "auto"])?;
-        ["a", "b"].iter().try_for_each(|name| start(cluster, name, sleeper("200Mi")))?;
+        for name in ["a", "b"].iter() {
+            start(cluster, name, sleeper("200Mi"))?;
+        }
         apply(cluster, "large", sleeper("400Mi"), json!({}), json!({}))?;
         migration_for(cluster, "capacity: large-0")?;
         cluster.wait_running("large-0")?;
@@ -253,7 +257,9 @@ fn campaign_automatic_migrations() -> Result<()> {
     const REPLICAS: u32 = 48;
     const MIGRATIONS: u32 = 200;
     with_cluster("automatic", ClusterSize { schedulers: 1, nodes: 3 }, |cluster| {
-        ["redis", "python"].iter().try_for_each(|image| cluster.import(image))?;
+        for image in ["redis", "python"].iter() {
+            cluster.import(image)?;
+        }
         cluster.apply(&redis(REPLICAS, "60s").replace("cpu: 50m", "cpu: 10m"))?;
         let volumes = json!([{ "name": "data", "mountPath": "/data", "size": "1Gi" }]);
         let command = ["python3", "-u", "-c", include_str!("sqlite_writers.py")];

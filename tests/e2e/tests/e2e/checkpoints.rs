@@ -47,10 +47,7 @@ fn redis_command(cluster: &Cluster, task: &str, from: &str, command: &str) -> Re
     stream.write_all(format!("{command}\r\n").as_bytes())?;
     let mut lines = BufReader::new(stream).lines();
     let first = lines.next().context("no reply from Redis")??;
-    match first.starts_with('$') {
-        true => Ok(lines.next().context("no value")??),
-        false => Ok(first),
-    }
+    if first.starts_with('$') { Ok(lines.next().context("no value")??) } else { Ok(first) }
 }
 
 fn ready(cluster: &Cluster, name: &str) -> Result<Checkpoint> {
@@ -356,7 +353,9 @@ fn failed_restore_is_retried_without_cold_start() -> Result<()> {
             cluster.up()?;
             check_restored().with_context(|| format!("killed at {}", point.name()))?;
         }
-        cluster.node_names().iter().try_for_each(|node| cluster.ctl(&["uncordon", node]).map(drop))?;
+        for node in cluster.node_names().iter() {
+            cluster.ctl(&["uncordon", node]).map(drop)?;
+        }
         cluster.audit()
     })
 }

@@ -215,7 +215,9 @@ impl ComposeUser<'_> {
         let storage =
             format!("[storage]\ndriver = 'vfs'\ngraphroot = '{here}/graph'\nrunroot = '{here}/run'\n");
         std::fs::write(self.scratch.join("storage.conf"), storage)?;
-        ["busybox", "redis", "postgres"].into_iter().try_for_each(|image| self.cluster.import(image))?;
+        for image in ["busybox", "redis", "postgres"] {
+            self.cluster.import(image)?;
+        }
         self.run("image build -t app:1 app")?;
         self.run("namespace create authelia")?;
         self.run("-n authelia secret create smtp-login --from-literal smtp_login=postman")?;

@@ -43,7 +43,9 @@ fn console_operates_a_cluster_under_a_client() -> Result<()> {
 #[ignore = "takes minutes; run by `make campaigns`"]
 fn campaign_every_view_in_both_themes_and_on_a_phone() -> Result<()> {
     with_limits("console-views", QUORUM, ("500m", "1Gi"), |cluster| {
-        ["redis", "busybox"].into_iter().try_for_each(|image| cluster.import(image))?;
+        for image in ["redis", "busybox"] {
+            cluster.import(image)?;
+        }
         run_browser(cluster, "views.spec.ts")
     })
 }

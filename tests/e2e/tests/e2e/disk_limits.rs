@@ -50,7 +50,9 @@ fn node_enforces_disk_limits_and_reserve() -> Result<()> {
 fn thick_volume_accepts_writes_on_full_disk() -> Result<()> {
     with_disks("thick", TWO_NODES, 128, |cluster| {
         cluster.import("busybox")?;
-        cluster.node_names().iter().try_for_each(|node| cluster.configure(node, THICK_VOLUMES))?;
+        for node in cluster.node_names().iter() {
+            cluster.configure(node, THICK_VOLUMES)?;
+        }
         cluster.apply(&with_volume())?;
         let write =
             "dd if=/dev/urandom of=/data/file bs=1M count=20 conv=fsync && rm /data/file && sync -f /data";

@@ -102,9 +102,9 @@ fn check_routes(cluster: &Cluster) -> Result<()> {
     let rpc =
         json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": "rpc" }, "spec": spec });
     cluster.apply(&format!("{}\n---\n{rpc}", manifest("api", 1, &routes)))?;
-    ["shop.localhost", "plain.test", "*.own.test", "rpc.test"]
-        .into_iter()
-        .try_for_each(|host| cluster.wait_for_host(host))?;
+    for host in ["shop.localhost", "plain.test", "*.own.test", "rpc.test"] {
+        cluster.wait_for_host(host)?;
+    }
     let ca = cluster.ingress_ca()?.display().to_string();
     let table = [
         ("https://shop.localhost/apis", &ca, format!("shop /apis {CLIENT} 2 200 ")),

@@ -32,7 +32,9 @@ fn boot_ids(cluster: &Cluster) -> Result<Vec<String>> {
 #[test]
 fn every_node_reboots_and_no_client_notices() -> Result<()> {
     with_cluster("promise", QUORUM, |cluster| {
-        promise::IMAGES.into_iter().try_for_each(|image| cluster.import(image))?;
+        for image in promise::IMAGES {
+            cluster.import(image)?;
+        }
         let load = Load { websockets: 1000, transactions_per_second: 100, is_emulated: false };
         let round = || {
             let before = boot_ids(cluster)?;

@@ -324,7 +324,9 @@ fn only_the_metrics_role_scrapes_and_nodes_need_no_scheduler_for_that() -> Resul
         check_strangers_take_turns(|| refused("node-1", "x", 401))?;
         cluster.import("busybox")?;
         cluster.apply(&shell("idle", 2, "exec sleep 999"))?;
-        ["idle-0", "idle-1"].into_iter().try_for_each(|task| cluster.wait_running(task).map(drop))?;
+        for task in ["idle-0", "idle-1"] {
+            cluster.wait_running(task).map(drop)?;
+        }
         cluster.ctl(&["pause", "idle-0"])?;
         let exports = |count| {
             let text = cluster.scrape("node-1", &all)?;

@@ -491,7 +491,9 @@ fn excess_migrations_are_queued() -> Result<()> {
             ensure!(all.iter().all(Migration::is_finished), "some migrations are still in progress");
             Ok(())
         })?;
-        cluster.migrations()?.iter().try_for_each(|migration| expect_phase(migration, "cleaned"))?;
+        for migration in cluster.migrations()?.iter() {
+            expect_phase(migration, "cleaned")?;
+        }
         ensure!((1..=2).contains(&most), "{most} concurrent migrations, expected 1 or 2");
         Ok(())
     })

@@ -63,7 +63,9 @@ fn apply_pulls_once_then_needs_no_registry() -> Result<()> {
         ensure!(found.is_empty(), "the password is stored in plain text in {found}");
 
         drop((plain, private));
-        cluster.daemon_names().iter().try_for_each(|daemon| cluster.kill(daemon))?;
+        for daemon in cluster.daemon_names().iter() {
+            cluster.kill(daemon)?;
+        }
         cluster.up()?;
         expect_success(
             cluster,

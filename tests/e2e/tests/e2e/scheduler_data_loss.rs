@@ -36,7 +36,9 @@ fn back_up(cluster: &Cluster, name: &str) -> Result<()> {
 
 /// Restarts all schedulers with a backup, or with empty data directories.
 fn restore(cluster: &Cluster, backup: Option<&str>) -> Result<()> {
-    SCHEDULERS.iter().try_for_each(|scheduler| cluster.kill(scheduler))?;
+    for scheduler in SCHEDULERS.iter() {
+        cluster.kill(scheduler)?;
+    }
     for scheduler in SCHEDULERS {
         let backup = backup.map(|name| cluster.dir().join(name).join(scheduler));
         replace_files(backup.as_deref(), &cluster.data_dir(scheduler)?)?;
@@ -150,7 +152,9 @@ fn lost_quorum_is_recovered_and_old_voters_stay_out() -> Result<()> {
         cluster.kill("scheduler-1")?;
         let target = other_node(cluster, &source)?;
         cluster.migrate_and_wait("redis-0", &target)?;
-        SCHEDULERS[1..].iter().try_for_each(|scheduler| cluster.kill(scheduler))?;
+        for scheduler in SCHEDULERS[1..].iter() {
+            cluster.kill(scheduler)?;
+        }
         cluster.ctl(&["local", "start", "scheduler-1"])?;
         let shown = follow_runbook(cluster, "Recover a lost quorum")?;
         ensure!(shown.contains(&format!("on {target}, not on {source}")), "{shown}");
@@ -238,7 +242,9 @@ fn campaign_survivor_of_three_machines_takes_over() -> Result<()> {
         cluster.apply(&redis(3, "20s"))?;
         cluster.wait_for_output(&["get", "workloads"], "3/3")?;
         let dead = ["node-2", "node-3"];
-        dead.iter().try_for_each(|node| cluster.cut_power(node))?;
+        for node in dead.iter() {
+            cluster.cut_power(node)?;
+        }
 
         wait_for_unhealthy_status(cluster, &["cluster recover"])?;
         follow_runbook(cluster, "Recover a lost quorum")?;
@@ -267,12 +273,16 @@ fn campaign_restore_with_a_rotated_key_is_refused() -> Result<()> {
         let new_key = fs::read(&key_files[0])?;
         back_up(cluster, "newest")?;
 
-        key_files.iter().try_for_each(|file| fs::write(file, &old_key))?;
+        for file in key_files.iter() {
+            fs::write(file, &old_key)?;
+        }
         restore(cluster, None)?;
         let refusal = follow_runbook(cluster, "Restore a backup").err().context("the backup was restored")?;
         ensure!(refusal.to_string().contains("with the newest key"), "{refusal}");
 
-        key_files.iter().try_for_each(|file| fs::write(file, &new_key))?;
+        for file in key_files.iter() {
+            fs::write(file, &new_key)?;
+        }
         restore(cluster, Some("newest"))?;
         cluster.up()
     })

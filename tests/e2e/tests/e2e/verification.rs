@@ -245,7 +245,9 @@ fn migrate_with_corruption(
         let mut bytes = fs::read(image.path())?;
         let offsets: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(&from)).collect();
         ensure!(!offsets.is_empty(), "image {name} doesn't contain the bytes to corrupt: {from:x?}");
-        offsets.into_iter().for_each(|at| bytes[at..at + from.len()].copy_from_slice(&to));
+        for at in offsets {
+            bytes[at..at + from.len()].copy_from_slice(&to);
+        }
         fs::write(image.path(), bytes)?;
     }
     Ok(migration)

@@ -49,9 +49,9 @@ fn usage(dir: &Path) -> Result<()> {
             let mut sum = [0.0; 7];
             for file in &files {
                 let day = read_day(file, kind, peak).with_context(|| file.display().to_string())?;
-                sum.iter_mut()
-                    .zip(replay_stats(&day, &day.replay(mode)))
-                    .for_each(|(sum, figure)| *sum += figure);
+                for (sum, figure) in sum.iter_mut().zip(replay_stats(&day, &day.replay(mode))) {
+                    *sum += figure;
+                }
             }
             let [unserved, wanted, migrations, tasks, returns, in_use, nodes] = sum;
             let unserved = 100.0 * unserved / wanted;
@@ -188,7 +188,9 @@ fn allocate(nodes: &[Size], tasks: &[Size]) -> (usize, usize, usize) {
     let mut model = ClusterModel::default();
     let mut first = None;
     let mut migrations = 0;
-    nodes.iter().for_each(|[cpu, mib, gpu]| model.add_node(*cpu, mib << 20, [("gpu".into(), *gpu)].into()));
+    for [cpu, mib, gpu] in nodes.iter() {
+        model.add_node(*cpu, mib << 20, [("gpu".into(), *gpu)].into());
+    }
     for (index, [cpu, mib, gpu]) in tasks.iter().enumerate() {
         let requests = json!({"cpu": format!("{cpu}m"), "memory": (*mib > 0).then(|| format!("{mib}Mi"))});
         let is_accepted =
@@ -212,7 +214,9 @@ fn scale() -> Result<()> {
     const NODES: usize = 5_000;
     for replicas in [100, 5_000] {
         let mut model = ClusterModel::default();
-        (0..NODES).for_each(|_| model.add_node(16_000, 64 << 30, CountedResources::new()));
+        for _ in 0..NODES {
+            model.add_node(16_000, 64 << 30, CountedResources::new());
+        }
         for index in 0..50_000 / replicas {
             let name =
                 model.add_workload(index, u32::try_from(replicas)?, &json!({"cpu": "100m"}), json!({}))?;

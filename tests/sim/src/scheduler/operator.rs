@@ -104,7 +104,9 @@ impl Scheduler {
     /// Returns a copy of the data directory, including any write in progress.
     pub fn copy_disk(&self) -> Disk {
         let mut copy = self.disk.clone();
-        self.writing.iter().for_each(|effects| copy.persist(&effects.persist));
+        for effects in self.writing.iter() {
+            copy.persist(&effects.persist);
+        }
         copy
     }
 

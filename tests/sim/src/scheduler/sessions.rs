@@ -21,7 +21,9 @@ fn without_holders(mut assignment: Assignment) -> Assignment {
     let migrating = assignment.migrations.values_mut().map(|migration| &mut migration.task);
     let tasks = assignment.tasks.values_mut().chain(migrating);
     let images = tasks.filter_map(|task| task.image.as_mut()).chain(assignment.images.values_mut());
-    images.for_each(|image| image.holders.clear());
+    for image in images {
+        image.holders.clear();
+    }
     assignment
 }
 
@@ -136,7 +138,9 @@ impl Scheduler {
 
     pub(super) fn close_all(&mut self, fabric: &mut Fabric) {
         let ids: Vec<u64> = self.sessions.keys().copied().collect();
-        ids.into_iter().for_each(|id| self.close(id, fabric));
+        for id in ids {
+            self.close(id, fabric);
+        }
     }
 
     /// Handles an applied node registration: starts the session, closes the node's older sessions, and sends
@@ -154,7 +158,9 @@ impl Scheduler {
         let earlier = self.sessions.iter().filter(|(other, s)| **other != id && s.node == node);
         let earlier: Vec<u64> =
             earlier.filter(|(_, s)| s.number.is_some_and(|n| n < number)).map(|(id, _)| *id).collect();
-        earlier.into_iter().for_each(|id| self.close(id, fabric));
+        for id in earlier {
+            self.close(id, fabric);
+        }
         let local_ms = self.clock.local(fabric.now_ms);
         let tracker = self.leading.as_mut().and_then(|leading| leading.tracker.as_mut());
         let Some(tracker) = tracker else { return self.close(id, fabric) };

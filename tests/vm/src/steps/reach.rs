@@ -58,14 +58,16 @@ pub(crate) fn cpu_baseline(lab: &mut VmTestEnv) -> Result<String> {
         // Without the switches, the same program must crash. Otherwise this test would prove nothing.
         ("ignorant", "x86-64-v2", python(&["env", "-i"])),
     ];
-    ["cordon machine-1", "cordon machine-2"].iter().try_for_each(|command| cluster.ctl(command).map(drop))?;
+    for command in ["cordon machine-1", "cordon machine-2"].iter() {
+        cluster.ctl(command).map(drop)?;
+    }
     for (name, baseline, container) in workloads.clone() {
         apply(cluster, name, baseline, container)?;
         cluster.await_running(&format!("{name}-0"), Some("machine-3"))?;
     }
-    ["uncordon machine-1", "uncordon machine-2"]
-        .iter()
-        .try_for_each(|command| cluster.ctl(command).map(drop))?;
+    for command in ["uncordon machine-1", "uncordon machine-2"].iter() {
+        cluster.ctl(command).map(drop)?;
+    }
     let refusal = format!("{:?}", cluster.migrate("native-0", "machine-1").err());
     ensure!(refusal.contains("lacks CPU features of the source"), "{refusal}");
     let request = || cluster.ctl("exec caddy-0 -- wget -q -O - 127.0.0.1:8080");
@@ -83,7 +85,9 @@ pub(crate) fn cpu_baseline(lab: &mut VmTestEnv) -> Result<String> {
         ensure!(task.contains("132") || task.contains("SIGILL"), "{task}");
         Ok(())
     })?;
-    workloads.iter().try_for_each(|(name, ..)| cluster.ctl(&format!("delete workload {name}")).map(drop))?;
+    for (name, ..) in workloads.iter() {
+        cluster.ctl(&format!("delete workload {name}")).map(drop)?;
+    }
     Ok(String::from("glibc, OpenSSL and Go run on; without the switches, SIGILL"))
 }
 

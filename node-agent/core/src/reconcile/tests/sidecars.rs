@@ -9,7 +9,9 @@ fn needing(need: SidecarNeed) -> TestNode {
     let mut node = TestNode::default();
     node.step(&running());
     node.observe("redis-0@1", InstanceEvent::Started);
-    node.observed.instances.values_mut().for_each(|have| have.sidecar_needs = [("side".into(), need)].into());
+    for have in node.observed.instances.values_mut() {
+        have.sidecar_needs = [("side".into(), need)].into();
+    }
     node
 }
 

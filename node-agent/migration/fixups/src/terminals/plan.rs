@@ -76,11 +76,12 @@ pub(super) fn corrections(
     processes: &[ProcessTerminals],
 ) -> Option<Vec<(i32, TerminalIoctl)>> {
     let found = session(number, processes).filter(|found| found.members.is_superset(&wanted.members))?;
-    let request = |process: &ProcessTerminals| match process.is_leader {
-        true => {
+    let request = |process: &ProcessTerminals| {
+        if process.is_leader {
             (found.foreground != wanted.foreground).then_some(TerminalIoctl::SetForeground(wanted.foreground))
+        } else {
+            (!wanted.members.contains(&process.name.pid)).then_some(TerminalIoctl::DropControlling)
         }
-        false => (!wanted.members.contains(&process.name.pid)).then_some(TerminalIoctl::DropControlling),
     };
     Some(members(number, processes).filter_map(|process| Some((process.pid, request(process)?))).collect())
 }

@@ -148,7 +148,9 @@ pub fn pending_sockets(pid: i32) -> io::Result<PendingSockets> {
     let messages = responses.by_ref().take(FAMILIES.len()).collect::<io::Result<Vec<_>>>()?.concat();
     let whole = messages.into_iter().filter(|message| message.len() >= INET_MESSAGE_BYTES);
     let (ending, beginning): (Bodies, Bodies) = whole.partition(|message| 1 << message[1] & FIN_UNACKED != 0);
-    beginning.iter().for_each(|message| add_inet(message, &mut found));
+    for message in beginning.iter() {
+        add_inet(message, &mut found);
+    }
     found.closed_peer_inodes = sockets_with_closed_peer(pid, &ending)?;
     found.unsent = ending.iter().filter(|message| is_closed_with_unsent_data(message)).count();
     let datagrams = responses.filter_map(Result::ok).flatten();

@@ -91,12 +91,13 @@ pub(super) fn check(
     // A pre-copied memfd becomes a named file after this check, and must not take the place of another.
     require!(!memfds.iter().any(|id| named.contains_key(id)), "duplicate file ID in files.img");
     let root = security.ids.iter().find(|range| range[0] == 0).map_or(0, |range| range[1]);
-    sockets.iter().try_for_each(|path| tree.check_socket(path, root))?;
+    for path in sockets.iter() {
+        tree.check_socket(path, root)?;
+    }
     if images.has("remap-fpath") {
-        images
-            .read("remap-fpath")?
-            .entries()
-            .try_for_each(|entry| check_deleted(images, &entry?, &mut named, tree))?;
+        for entry in images.read("remap-fpath")?.entries() {
+            check_deleted(images, &entry?, &mut named, tree)?;
+        }
     }
     let mut seen = BTreeSet::new();
     let mut distinct = named

@@ -66,7 +66,9 @@ pub(super) fn validate(
         enters == shares_pids && (first.pid != 1) == shares_pids,
         "the PID namespace in the CRIU images does not match the container's shareProcessNamespace setting"
     );
-    others.iter().try_for_each(|process| check_same(images, process, &own))?;
+    for process in others.iter() {
+        check_same(images, process, &own)?;
+    }
     check_id_maps(images, own.number(USER)?, ids)?;
     Ok(own.number(MOUNT)?)
 }

@@ -35,7 +35,9 @@ pub(super) fn ensure_filters(
     let list = image.first()?;
     let filters = list.messages(FILTERS).collect::<Result<Vec<_>, _>>()?;
     let mut chains = FilterChains { is_unused: vec![true; filters.len()], filters, required };
-    processes.iter().try_for_each(|process| chains.ensure_process(process))?;
+    for process in processes.iter() {
+        chains.ensure_process(process)?;
+    }
     if chains.filters.len() == chains.is_unused.len() {
         return Ok(());
     }

@@ -118,7 +118,9 @@ impl ChecksumPass<'_> {
             }
         }
         let skipped = self.contents.skipped.iter().filter(|(id, ..)| *id == process.id);
-        skipped.for_each(|&(_, start, end)| pages.remove(Span { start, end }));
+        for &(_, start, end) in skipped {
+            pages.remove(Span { start, end });
+        }
         let mut add = |batch: PageBatch<'_>| self.contents.sums.add(&name, batch.address, batch.bytes);
         // Unreadable pages, such as those beyond the end of a file, count as zeros.
         match read_pages(pid, &pages, &Ranges::new(), &mut add) {

@@ -106,13 +106,15 @@ pub(super) fn reapply_all(
         };
         each(Row::Limits, &mut |fact| limit(container.pid_of(fact.subject)?, fact));
         each(Row::Tuning, &mut |fact| tune(resolver.thread(fact.subject)?, fact));
-        each(Row::Timers, &mut |fact| match timers::can_reapply(fact) {
-            true => timers::reapply(resolver.descriptor(fact.subject)?, fact),
-            false => Ok(()),
+        each(Row::Timers, &mut |fact| {
+            if timers::can_reapply(fact) {
+                timers::reapply(resolver.descriptor(fact.subject)?, fact)
+            } else {
+                Ok(())
+            }
         });
-        each(Row::Queues, &mut |fact| match fact.name == ERROR.1 {
-            true => reset(resolver.descriptor(fact.subject)?),
-            false => Ok(()),
+        each(Row::Queues, &mut |fact| {
+            if fact.name == ERROR.1 { reset(resolver.descriptor(fact.subject)?) } else { Ok(()) }
         });
         each(Row::Namespaces, &mut |fact| restore_dev_symlink(container.init, fact).and(ipc::reapply(fact)));
         each(Row::Owners, &mut |fact| restore_owner(resolver.descriptor(fact.subject)?, fact, container));
@@ -175,10 +177,9 @@ fn tune(tid: i32, fact: &Fact<'_>) -> io::Result<()> {
     match fact.name {
         CPU_AFFINITY => {
             let mut set = CpuSet::new();
-            fact.list()?
-                .into_iter()
-                .filter(|number| *number < CpuSet::MAX_CPU)
-                .for_each(|number| set.set(number));
+            for number in fact.list()?.into_iter().filter(|number| *number < CpuSet::MAX_CPU) {
+                set.set(number);
+            }
             Ok(sched_setaffinity(Pid::from_raw(tid), &set)?)
         }
         IO_PRIORITY => sched::set_io_priority(tid, fact.numbers::<_, 1>()?[0]),

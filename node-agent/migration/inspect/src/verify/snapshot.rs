@@ -240,9 +240,9 @@ mod tests {
         let [had, has] = [had, has].map(|facts| {
             let mut snapshot = Snapshot::default();
             snapshot.record(Row::Names, FactSubject::Thread(7, 7), NAME, "db");
-            facts
-                .iter()
-                .for_each(|(name, value)| snapshot.record(Row::Limits, FactSubject::Process(7), name, value));
+            for (name, value) in facts.iter() {
+                snapshot.record(Row::Limits, FactSubject::Process(7), name, value);
+            }
             snapshot
         });
         let found: Vec<_> = had.missing_from(&has).map(|difference| had.describe(&difference)).collect();

@@ -100,7 +100,9 @@ impl FileChecksums {
             let mut compare = |content: &[u8]| {
                 let pages = chunk.clone().zip(content.chunks_exact(PAGE));
                 let changed = pages.filter(|(page, content)| page_checksum(content) != self.get(*page));
-                changed.for_each(|(page, _)| written.insert(span_of(page..page + 1)));
+                for (page, _) in changed {
+                    written.insert(span_of(page..page + 1));
+                }
             };
             if let Some(mapped) = mapped {
                 mapped.read(chunk.clone(), compare)?;
@@ -126,7 +128,9 @@ impl FileChecksums {
                 .fill(zero_page_checksum());
             empty.extend((**group == [zero_page_checksum(); CHUNK_PAGES]).then_some(*number));
         }
-        empty.iter().for_each(|number| drop(self.0.remove(number)));
+        for number in empty.iter() {
+            self.0.remove(number);
+        }
     }
 }
 

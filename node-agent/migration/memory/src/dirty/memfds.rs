@@ -114,7 +114,9 @@ impl Memfds {
     ) -> Result<PageReadOutcome, PageReadError<E>> {
         let memfd = self.all.get_mut(&number).ok_or(PageReadError::Memfd(io::ErrorKind::NotFound.into()))?;
         let read = read_file_pages(&memfd.open().map_err(PageReadError::Memfd)?, pages, &mut |batch| {
-            batch.pages().for_each(|(offset, page)| memfd.sums.record(offset, page_checksum(page)));
+            for (offset, page) in batch.pages() {
+                memfd.sums.record(offset, page_checksum(page));
+            }
             sink(batch)
         })?;
         for offset in read.zero.iter().flat_map(|span| (span.start..span.end).step_by(PAGE)) {

@@ -45,12 +45,16 @@ impl PageChecksums {
             }
         };
         let mut take = |batch: PageBatch<'_>| {
-            batch.pages().for_each(|(address, page)| compare(address, page_checksum(page)));
+            for (address, page) in batch.pages() {
+                compare(address, page_checksum(page));
+            }
             Ok::<(), Infallible>(())
         };
         // If the process has exited, the next scan omits it.
         if let Ok(read) = read_pages(pid, pages, &Ranges::new(), &mut take) {
-            addresses(&read.zero).for_each(|address| compare(address, zero_page_checksum()));
+            for address in addresses(&read.zero) {
+                compare(address, zero_page_checksum());
+            }
         }
         same
     }

@@ -71,10 +71,14 @@ impl Pagemap {
         let mut present = Ranges::new();
         // One scan covers all adjacent mappings, such as those of several libraries.
         for span in Ranges::from_iter(mappings.iter().copied()).iter() {
-            self.present(span)?.iter().for_each(|pages| present.insert(pages));
+            for pages in self.present(span)?.iter() {
+                present.insert(pages);
+            }
         }
         let changed = mappings.iter().filter(|span| present.within(**span).next().is_some());
-        changed.for_each(|span| found.mappings.insert(*span));
+        for span in changed {
+            found.mappings.insert(*span);
+        }
         found.add(&present, &Ranges::new());
         Ok(())
     }
@@ -170,8 +174,12 @@ impl Pagemap {
 
 impl ScannedPages {
     fn add(&mut self, present: &Ranges, written: &Ranges) {
-        present.iter().for_each(|span| self.present.insert(span));
-        written.iter().for_each(|span| self.written.insert(span));
+        for span in present.iter() {
+            self.present.insert(span);
+        }
+        for span in written.iter() {
+            self.written.insert(span);
+        }
     }
 }
 

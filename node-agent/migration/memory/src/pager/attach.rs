@@ -76,7 +76,9 @@ pub(super) struct Attached {
 impl Attached {
     /// Returns what remains to be served once the eager pages are filled.
     pub(super) fn into_space(self, mut stored: Extents) -> (Uffd, AddressSpace) {
-        self.eager.iter().for_each(|span| drop(stored.remove(span)));
+        for span in self.eager.iter() {
+            stored.remove(span);
+        }
         (self.uffd, AddressSpace::new(stored, self.registered))
     }
 }
@@ -136,7 +138,9 @@ impl RestoredProcess {
             match uffd.register(span) {
                 Ok(()) => ours.insert(span),
                 Err(cause) if cause.raw_os_error() == Some(libc::EINVAL) => {
-                    stored.within(span).for_each(|extent| others.insert(extent.span));
+                    for extent in stored.within(span) {
+                        others.insert(extent.span);
+                    }
                 }
                 Err(cause) => return Err(self.step("register the memory")(cause)),
             }
@@ -149,7 +153,9 @@ impl RestoredProcess {
         let find = || {
             let presence = Presence::open(self.pid)?;
             let mut found = Ranges::new();
-            ranges.iter().try_for_each(|span| presence.find(span, &mut found))?;
+            for span in ranges.iter() {
+                presence.find(span, &mut found)?;
+            }
             Ok(found)
         };
         find().map_err(self.step("find the present pages"))

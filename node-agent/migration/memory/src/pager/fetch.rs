@@ -67,7 +67,9 @@ impl<'a> Fetcher<'a> {
     pub(super) fn fetch(&mut self, store: &UnsealedStore, extents: &[Extent]) -> Result<(), ServeError> {
         let lacks = |fetcher: &Self, extent: &Extent| fetcher.present(*extent) != [*extent];
         while extents.iter().any(|extent| lacks(self, extent)) {
-            extents.iter().for_each(|extent| self.request_urgent(*extent));
+            for extent in extents.iter() {
+                self.request_urgent(*extent);
+            }
             let mut fds: Vec<PollFd<'_>> = self.poll_fds().collect();
             match poll(&mut fds, None) {
                 Ok(_) | Err(Errno::INTR) => {}

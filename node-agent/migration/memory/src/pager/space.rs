@@ -119,7 +119,9 @@ impl AddressSpace {
         match change {
             MappingChange::Removed(span) => {
                 self.missing.remove(span);
-                self.deferred.iter_mut().for_each(|remap| drop(remap.missing.remove(span)));
+                for remap in self.deferred.iter_mut() {
+                    remap.missing.remove(span);
+                }
             }
             MappingChange::Unmapped(span) => {
                 self.missing.remove(span);
@@ -157,7 +159,9 @@ impl AddressSpace {
                 continue;
             }
             self.registered.insert(remap.at);
-            remap.missing.iter().for_each(|extent| self.missing.insert(extent));
+            for extent in remap.missing.iter() {
+                self.missing.insert(extent);
+            }
         }
     }
 }
@@ -196,7 +200,9 @@ mod tests {
     #[track_caller]
     fn check(changes: &[MappingChange], page: u64, expected: FaultAction) {
         let mut space = space();
-        changes.iter().for_each(|change| space.apply(*change));
+        for change in changes.iter() {
+            space.apply(*change);
+        }
         assert_eq!(space.fault_action(page * PAGE_BYTES), expected, "{changes:?}");
     }
 

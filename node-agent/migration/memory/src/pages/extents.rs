@@ -117,7 +117,9 @@ impl Extents {
 impl FromIterator<Extent> for Extents {
     fn from_iter<I: IntoIterator<Item = Extent>>(extents: I) -> Self {
         let mut all = Self::default();
-        extents.into_iter().for_each(|extent| all.insert(extent));
+        for extent in extents {
+            all.insert(extent);
+        }
         all
     }
 }

@@ -53,7 +53,7 @@ impl SlotAllocator {
         {
             self.free.remove(&before);
             offset = before;
-            bytes = bytes + length;
+            bytes += length;
         }
         if let Some(length) = self.free.remove(&(offset + bytes)) {
             bytes += length;
@@ -88,7 +88,9 @@ mod tests {
     fn reuses_lowest_free_slots_first() {
         let mut slots = SlotAllocator::default();
         assert_eq!(slots.allocate(10 * PAGE_BYTES), [slot_at(0, 10)]);
-        [slot_at(6, 1), slot_at(1, 2), slot_at(8, 1)].into_iter().for_each(|room| slots.release(room));
+        for room in [slot_at(6, 1), slot_at(1, 2), slot_at(8, 1)] {
+            slots.release(room);
+        }
         assert_eq!(slots.used(), 6 * PAGE_BYTES);
         assert_eq!(slots.allocate(2 * PAGE_BYTES), [slot_at(1, 2)]);
         assert_eq!(slots.allocate(3 * PAGE_BYTES), [slot_at(6, 1), slot_at(8, 1), slot_at(10, 1)]);
@@ -99,7 +101,9 @@ mod tests {
     fn merges_free_slots_and_shrinks() {
         let mut slots = SlotAllocator::default();
         slots.allocate(6 * PAGE_BYTES);
-        [slot_at(1, 1), slot_at(3, 1), slot_at(2, 1)].into_iter().for_each(|room| slots.release(room));
+        for room in [slot_at(1, 1), slot_at(3, 1), slot_at(2, 1)] {
+            slots.release(room);
+        }
         assert_eq!(slots.free, BTreeMap::from([(PAGE_BYTES, 3 * PAGE_BYTES)]));
         slots.release(slot_at(4, 2));
         assert_eq!((slots.end(), slots.used()), (PAGE_BYTES, PAGE_BYTES));

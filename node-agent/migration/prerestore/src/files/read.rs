@@ -45,7 +45,9 @@ struct Found {
 pub(crate) fn check(container: &Container, resolver: &Resolver) -> Result<()> {
     let untouched = Loopback::new();
     let survey = Survey::new(container, resolver, &untouched)?;
-    survey.homes.iter().try_for_each(|home| survey.open(*home)?.kind().map(drop))?;
+    for home in survey.homes.iter() {
+        survey.open(*home)?.kind().map(drop)?;
+    }
     survey.ensure_room()
 }
 

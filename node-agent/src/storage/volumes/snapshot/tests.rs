@@ -63,7 +63,9 @@ impl Group {
 
 impl Drop for Group {
     fn drop(&mut self) {
-        (0..self.count).for_each(|index| volume::unmount(&self.path("files", index)).unwrap());
+        for index in 0..self.count {
+            volume::unmount(&self.path("files", index)).unwrap();
+        }
     }
 }
 
@@ -98,7 +100,9 @@ fn snapshot_is_consistent_across_volumes() {
             let files = [0, 1].map(|index| File::create(group.path("files", index).join("data")).unwrap());
             while !is_done.load(Ordering::SeqCst) {
                 let bytes = count.load(Ordering::SeqCst).to_le_bytes();
-                files.iter().for_each(|file| file.write_all_at(&bytes, 0).unwrap());
+                for file in files.iter() {
+                    file.write_all_at(&bytes, 0).unwrap();
+                }
                 count.fetch_add(1, Ordering::SeqCst);
             }
         });

@@ -15,7 +15,9 @@ impl<'a> Adoption<'a> {
         // By pinned reference. A node reports the images that it has beyond its assignment when it connects.
         let mut images: BTreeMap<String, Image> =
             self.old.images().values().map(|one| (one.pinned(), one.clone())).collect();
-        images.values_mut().for_each(|one| one.holders.retain(|node| !self.ahead_nodes.contains(node)));
+        for one in images.values_mut() {
+            one.holders.retain(|node| !self.ahead_nodes.contains(node));
+        }
         let mut tags: BTreeMap<&str, &str> =
             self.old.images().values().map(|one| (&*one.reference, &*one.digest)).collect();
         for (node, report) in self.ahead.iter().rev() {

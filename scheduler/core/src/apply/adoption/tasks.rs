@@ -120,7 +120,9 @@ impl<'a> Adoption<'a> {
                 self.note(&Change::Task(task.id.clone()), "no longer on any node");
             }
         }
-        claims.values().for_each(|claim| self.adopt_task(*claim));
+        for claim in claims.values() {
+            self.adopt_task(*claim);
+        }
     }
 
     /// Whether the node on which the log has a task knows better.
@@ -200,7 +202,9 @@ impl<'a> Adoption<'a> {
         }
         // The newest report is applied last.
         for (node, report) in self.ahead.clone().into_iter().rev() {
-            committed(report).for_each(|assigned| self.adopt_migration(node, assigned));
+            for assigned in committed(report) {
+                self.adopt_migration(node, assigned);
+            }
         }
     }
 

@@ -75,7 +75,9 @@ fn reports(state: &State) -> Reports {
         let volumes =
             state.volumes().on_node(&node.name).map(|volume| (volume.dir.clone(), stored)).collect();
         let mut assignment = crate::assignment(state, &node.name);
-        assignment.images.values_mut().for_each(|image| image.holders.clear());
+        for image in assignment.images.values_mut() {
+            image.holders.clear();
+        }
         (node.name.clone(), HeldNode { info: node.info.clone(), assignment, volumes })
     };
     state.nodes().values().map(report).collect()
@@ -132,7 +134,9 @@ fn nodes_get_the_assignments_that_they_have() {
     for name in live.nodes().keys() {
         let essence = |state| {
             let Assignment { mut tasks, workloads, node, .. } = crate::assignment(state, name);
-            tasks.values_mut().for_each(|task| task.image = None);
+            for task in tasks.values_mut() {
+                task.image = None;
+            }
             (tasks, workloads, node)
         };
         assert_eq!(essence(&backup), essence(&live), "{name}");
@@ -219,7 +223,9 @@ fn implausible_claims_are_not_adopted() {
     for (number, lie) in lies.iter().enumerate() {
         let mut restored = backup.clone();
         let mut reports = reports(&live);
-        reports.values_mut().for_each(|report| lie(&mut report.assignment));
+        for report in reports.values_mut() {
+            lie(&mut report.assignment);
+        }
         resume(&mut restored, reports).unwrap();
         assert!(restored.tasks().is_empty() && restored.workloads().is_empty(), "lie {number}");
     }
@@ -261,7 +267,9 @@ fn old_deletion_keeps_the_volumes_of_a_later_workload() {
     let delete = Op::DeleteWorkload { name: "db".parse().unwrap(), volumes: true };
     run(&mut backup, delete.clone()).unwrap();
     submit(&mut live, delete);
-    [1, 0].into_iter().for_each(|replicas| apply(&mut live, "db", replicas, with_volume()));
+    for replicas in [1, 0] {
+        apply(&mut live, "db", replicas, with_volume());
+    }
     resume(&mut backup, reports(&live)).unwrap();
     submit(&mut backup, Op::TakeSnapshot);
     assert!(backup.workloads().is_empty() && backup.volumes().records().len() == 1);
@@ -295,7 +303,9 @@ fn late_node_keeps_no_revision_whose_number_was_reused() {
     resume(&mut resumed, reports(&live)).unwrap();
     for (state, args) in [(&mut resumed, "new"), (&mut live, "lost")] {
         apply(state, "web", 1, json!({"args": [args]}));
-        (0..3).for_each(|_| submit(state, Op::TakeSnapshot));
+        for _ in 0..3 {
+            submit(state, Op::TakeSnapshot);
+        }
     }
     let web = "web".parse().unwrap();
     let before = resumed.workload(&web).unwrap().spec.template.clone();

@@ -38,7 +38,9 @@ impl<'a> Adoption<'a> {
         {
             self.new.volumes.records.remove(&volume.id);
         }
-        claims.values().for_each(|claim| self.adopt_volumes_of(*claim));
+        for claim in claims.values() {
+            self.adopt_volumes_of(*claim);
+        }
         if !self.ahead.is_empty() {
             let is_complete = self.old.missing_nodes().is_empty();
             let all = self.candidates();

@@ -271,7 +271,9 @@ fn published(workload: &Workload) -> impl Iterator<Item = (Protocol, u16)> {
 /// Returns a template as its user probably wrote it.
 fn unpinned(template: &Template) -> Template {
     let mut template = template.without_pins();
-    template.containers.iter_mut().for_each(|one| one.image = image::name(&one.image).to_owned());
+    for one in template.containers.iter_mut() {
+        one.image = image::name(&one.image).to_owned();
+    }
     template
 }
 

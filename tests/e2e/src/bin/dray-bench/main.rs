@@ -127,7 +127,9 @@ fn run(arguments: &Arguments) -> Result<()> {
     }
     if plan.includes("scale") {
         let etcd = etcd::EtcdWrites::measure();
-        arguments.hollow.iter().try_for_each(|nodes| scale::measure(*nodes, &etcd, &mut report))?;
+        for nodes in arguments.hollow.iter() {
+            scale::measure(*nodes, &etcd, &mut report)?;
+        }
         scale::measure_largest_workload(&etcd, &mut report)?;
     }
     api::measure(&plan, &mut report)?;

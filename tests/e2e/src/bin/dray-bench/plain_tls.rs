@@ -25,7 +25,9 @@ pub(crate) fn measure(mib: u32) -> Result<f64> {
     let receiving = std::thread::spawn(move || {
         let mut store = File::from(memfd_create("pages", MemfdFlags::CLOEXEC)?);
         let mut chunk = vec![0; CHUNK_BYTES];
-        (0..mib).try_for_each(|_| target.read_exact(&mut chunk).and_then(|()| store.write_all(&chunk)))?;
+        for _ in 0..mib {
+            target.read_exact(&mut chunk).and_then(|()| store.write_all(&chunk))?;
+        }
         anyhow::Ok(started.elapsed())
     });
     let mut chunk = vec![0; CHUNK_BYTES];

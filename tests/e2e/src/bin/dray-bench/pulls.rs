@@ -114,7 +114,9 @@ fn measure_engine(engine: &Engine, name: &str, runs: u32) -> Result<PullStats> {
     for _ in 0..runs.min(STARTS_MAX) {
         stats.start_ms.push(timed(|| engine.run(&base))? * 1e3);
     }
-    (0..VARIANTS).try_for_each(|number| engine.run(&format!("{name}:{number}")))?;
+    for number in 0..VARIANTS {
+        engine.run(&format!("{name}:{number}"))?;
+    }
     let used = sh(&engine.store, "du -s --block-size=1MB .")?;
     stats.disk_mb.push(used.split_whitespace().next().context("du printed no output")?.parse()?);
     Ok(stats)

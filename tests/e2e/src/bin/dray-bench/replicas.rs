@@ -15,7 +15,9 @@ pub(crate) fn measure(count: u32, report: &mut BenchReport) -> Result<()> {
         cluster.import("busybox")?;
         // Warm-up: get the image onto every node and use it once.
         cluster.apply(&shell("first", 3, COUNTER_SCRIPT))?;
-        (0..3).try_for_each(|slot| cluster.wait_running(&format!("first-{slot}")).map(drop))?;
+        for slot in 0..3 {
+            cluster.wait_running(&format!("first-{slot}")).map(drop)?;
+        }
         let started = Instant::now();
         let manifest = without_min_ready(&shell("many", count, COUNTER_SCRIPT));
         cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait", "--timeout", "120s"], manifest.as_bytes())?;

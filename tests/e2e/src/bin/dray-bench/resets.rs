@@ -45,6 +45,8 @@ fn migrate_under_load(cluster: &Cluster, budget: Duration) -> Result<(f64, f64, 
     }
     let calls = u32::try_from(dialling.connections())?;
     let errors = dialling.stop();
-    errors.iter().take(5).for_each(|error| println!("{error}"));
+    for error in errors.iter().take(5) {
+        println!("{error}");
+    }
     Ok((f64::from(calls), f64::from(u32::try_from(errors.len())?), f64::from(moves)))
 }

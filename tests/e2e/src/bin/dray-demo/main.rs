@@ -61,7 +61,9 @@ fn run() -> Result<()> {
 
 fn print_summary(balanced: &str, results: &[ScenarioResult], rebooted: &str) {
     println!("\nSummary (all checks passed):\n{balanced}");
-    results.iter().for_each(|act| println!("{}", act.summary_item()));
+    for act in results.iter() {
+        println!("{}", act.summary_item());
+    }
     println!("{rebooted}");
 }
 
@@ -84,7 +86,9 @@ fn run_migration_scenarios(cluster: &mut Cluster, log: &dyn Fn(&str)) -> Result<
     let second = database::run(cluster, log)?;
     let results = vec![first, second];
     println!("\n{}", table::build(&results));
-    results.iter().for_each(|act| println!("{}", act.counts_line()));
+    for act in results.iter() {
+        println!("{}", act.counts_line());
+    }
     println!();
     results.iter().try_for_each(ScenarioResult::verify)?;
     Ok(results)

@@ -98,7 +98,9 @@ impl KernelObject for Segment {
             |words: &[AtomicU64], round: u64| words.iter().all(|word| word.load(Ordering::Relaxed) == round);
         ensure!(all(self.words, self.round), "segment is not filled with {}", self.round);
         self.round += 1;
-        self.words.iter().for_each(|word| word.store(self.round, Ordering::Relaxed));
+        for word in self.words.iter() {
+            word.store(self.round, Ordering::Relaxed);
+        }
         let again = sys::reattach_and_compare(SEGMENT_KEY, self.words)?;
         ensure!(again == Some(self.id), "key refers to a different shared memory segment");
         Ok(())

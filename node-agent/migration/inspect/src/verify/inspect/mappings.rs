@@ -159,9 +159,10 @@ impl fmt::Display for Mapping {
             0 => write!(f, "{}K", (self.end - self.start) >> 10)?,
             _ => f.write_str("a stack")?,
         }
-        let mut set =
-            VM_FLAG_NAMES.iter().enumerate().filter(|(position, _)| self.flags >> position & 1 == 1);
-        set.try_for_each(|(_, flag)| f.write_str(" ").and(f.write_str(flag)))?;
+        let set = VM_FLAG_NAMES.iter().enumerate().filter(|(position, _)| self.flags >> position & 1 == 1);
+        for (_, flag) in set {
+            f.write_str(" ").and(f.write_str(flag))?;
+        }
         self.file.iter().try_for_each(|(name, offset)| write!(f, " {name}+{offset:x}"))
     }
 }

@@ -83,7 +83,9 @@ fn record_process(
     status: &Fields<'_>,
     into: &mut Snapshot,
 ) -> io::Result<()> {
-    PROCESS_FIELDS.iter().for_each(|&(row, name)| into.record(row, subject, name, status.get(name)));
+    for &(row, name) in PROCESS_FIELDS.iter() {
+        into.record(row, subject, name, status.get(name));
+    }
     into.record(
         Row::Processes,
         subject,
@@ -118,7 +120,9 @@ fn record_status(
     into: &mut Snapshot,
 ) -> io::Result<()> {
     into.record(Row::Names, subject, NAME, status.get("Name").escape_debug());
-    THREAD_FIELDS.iter().for_each(|&(row, name)| into.record(row, subject, name, status.get(name)));
+    for &(row, name) in THREAD_FIELDS.iter() {
+        into.record(row, subject, name, status.get(name));
+    }
     for (name, map) in [("Uid", &container.users), ("Gid", &container.groups), ("Groups", &container.groups)]
     {
         into.record(Row::Credentials, subject, name, inside(status.get(name), map));

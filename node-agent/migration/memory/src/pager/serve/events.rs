@@ -59,7 +59,9 @@ impl FaultServer<'_> {
             }
         }
         self.fetched = self.fetcher.receive(&self.store)?;
-        self.clients.iter_mut().for_each(|client| client.is_cursor_stale |= !self.fetched.is_empty());
+        for client in self.clients.iter_mut() {
+            client.is_cursor_stale |= !self.fetched.is_empty();
+        }
         ready.into_iter().try_for_each(|at| self.read(at))
     }
 
@@ -108,7 +110,9 @@ impl FaultServer<'_> {
     /// Marks the address spaces of exited processes as gone, so that their userfaultfds get closed. The
     /// kernel sends no userfaultfd event when a process exits.
     fn prune(&mut self) {
-        self.clients.iter_mut().for_each(|client| client.gone = client.gone || client.uffd.has_exited());
+        for client in self.clients.iter_mut() {
+            client.gone = client.gone || client.uffd.has_exited();
+        }
         let alive = self.clients.iter().filter(|client| !client.gone).count();
         // Doubling the threshold keeps the amortized cost per new process constant.
         self.prune_threshold = self.clients.len().max(2 * alive).max(PRUNE_THRESHOLD_MIN);

@@ -154,7 +154,9 @@ fn record_addresses(
     into: &mut Snapshot,
 ) {
     for (name, address) in [("the address", own), ("the address at the other end", peer)] {
-        address.iter().for_each(|address| into.record(Row::Sockets, subject, name, address));
+        for address in address.iter() {
+            into.record(Row::Sockets, subject, name, address);
+        }
     }
 }
 
@@ -170,9 +172,8 @@ fn record_events(
     into: &mut Snapshot,
 ) -> io::Result<()> {
     let found = events(socket.fd, wanted.iter().map(|event| event.0).collect(), Duration::ZERO)?;
-    wanted
-        .iter()
-        .filter(|event| found.contains(event.0))
-        .for_each(|event| into.record(Row::Queues, subject, event.1, "there"));
+    for event in wanted.iter().filter(|event| found.contains(event.0)) {
+        into.record(Row::Queues, subject, event.1, "there");
+    }
     Ok(())
 }
